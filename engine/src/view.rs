@@ -9,6 +9,9 @@ use super::{EngineIter, EngineSnapshot, Tier};
 /// Keys up to this length are prefixed on the stack.
 const STACK_KEY: usize = 256;
 
+/// A cursor in the cache tier asks the core's budget before it returns a value of this size.
+const LARGE_VALUE_BYTES: usize = 4096;
+
 /// One region's data in an engine snapshot, as the `mvcc` crate reads it.
 ///
 /// It is `Send`, so a read that gets [`ReadError::NotCached`] can resume on the blocking pool, using
@@ -75,7 +78,7 @@ impl ReadView for RegionView {
             upper.clone_from(&lower);
         }
         let iter = self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache);
-        Ok(RegionCursor { iter, state: CursorState::Unpositioned })
+        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned })
     }
 
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
@@ -85,13 +88,14 @@ impl ReadView for RegionView {
             return self.cursor(Cf::Write, encoded, &mvcc::txn::key::after(encoded));
         }
         let iter = with_data_key(encoded, |key| Ok(self.snapshot.versions(key, self.tier, self.fill_cache)))?;
-        Ok(RegionCursor { iter, state: CursorState::Unpositioned })
+        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned })
     }
 }
 
 /// A [`Cursor`] over one CF of one region.
 pub struct RegionCursor {
     iter: EngineIter,
+    tier: Tier,
     state: CursorState,
 }
 
@@ -129,6 +133,15 @@ impl RegionCursor {
             (CursorState::Consumed | CursorState::Failed, true) => self.iter.next(),
             (CursorState::Consumed | CursorState::Failed, false) => self.iter.prev(),
         };
+        if let Ok(Some((_, value))) = found
+            && value.len() >= LARGE_VALUE_BYTES
+            && self.tier == Tier::Cache
+            && !crate::rocks::may_copy(value.len())
+        {
+            // Another step must not skip the entry.
+            self.state = CursorState::Pending;
+            return Err(ReadError::NotCached);
+        }
         let found = found.map(|entry| {
             entry.map(|(key, value)| {
                 let key = keys::origin_key(key).expect("the bounds admit data keys only");

@@ -107,6 +107,16 @@ impl EncodedPairs {
         }
     }
 
+    /// Returns the bytes that [`append`](Self::append) would copy.
+    pub fn append_cost(&self, other: &EncodedPairs) -> usize {
+        let total = self.encoded.len() + other.encoded.len();
+        match () {
+            () if self.encoded.is_empty() => 0,
+            () if total > self.encoded.capacity() => total,
+            () => other.encoded.len(),
+        }
+    }
+
     /// Returns the number of pairs.
     #[inline]
     pub fn len(&self) -> usize {

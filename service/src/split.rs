@@ -16,15 +16,16 @@ impl Request {
         #[allow(deprecated, reason = "old clients send one key in its own field")]
         let requested = if message.split_keys.is_empty() { vec![message.split_key] } else { message.split_keys };
         let encoded = !message.is_raw_kv || self.mode() == RawMode::V2;
-        let key = |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
-        let requested = requested.iter().map(key).collect();
+        let key = move |key: &Bytes| if encoded { base::codec::memcomparable(key) } else { key.to_vec() };
+        let requested = self.for_keys(requested.len(), move || requested.iter().map(key).collect()).await;
         // Unless the region has only raw API V1 data, a bound must be an encoded key without a timestamp.
         let bounds = safe_bounds(&shard, self.service.host.node.api, &read.region, requested).await;
-        let keys = split_keys_inside(&read.region, bounds.map_err(|error| CommandError::Request(error.to_string()))?);
+        let (bounds, region) =
+            (bounds.map_err(|error| CommandError::Request(error.to_string()))?, (*read.region).clone());
+        let (keys, region) = self.for_keys(bounds.len(), move || (split_keys_inside(&region, bounds), region)).await;
         if keys.is_empty() {
             return Err(CommandError::Request("no split key is inside the region".into()));
         }
-        let region = (*read.region).clone();
         let regions = split_at(&self.service.host, shard.ctx.id, region, keys).await.map_err(|error| match error {
             SplitError::Region(error) => CommandError::Region(error),
             SplitError::Pd(reason) => CommandError::Request(reason),

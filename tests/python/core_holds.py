@@ -52,6 +52,10 @@ def raw_requests(prefix):
     yield "RawCAS, 8 MB", kv.RawCASRequest(key=prefix, value=bytes(8_000_000), previous_value=bytes(8_000_000))
     yield "RawBatchPut, 200 MiB", kv.RawBatchPutRequest(pairs=[kv.KvPair(key=k, value=bytes(1 << 20)) for k in wide])
     yield "RawBatchGet, 200 MiB", kv.RawBatchGetRequest(keys=wide)
+    yield "RawBatchScan, 200 MiB", kv.RawBatchScanRequest(ranges=ranges_of(wide), each_limit=1)
+    backwards = kv.RawScanRequest(start_key=wide[-1], end_key=wide[0], reverse=True, key_only=True, limit=len(wide))
+    yield "RawScan, keys of 200 MiB", backwards
+    yield "BatchCommands, 200 MiB", [kv.RawGetRequest(key=key) for key in wide]
 
 
 def txn_requests(prefix, now):
@@ -59,6 +63,7 @@ def txn_requests(prefix, now):
     puts = [calls.put(key) for key in keys]
     yield "Prewrite", calls.prewrite(start := now(), *puts)
     yield "ScanLock", calls.scan_lock(now(), prefix, prefix + b"a")
+    yield "ResolveLock, many txns", calls.resolve_many(dict.fromkeys(range(1, RANGES), 0))
     yield "Commit", calls.commit(start, now(), *keys)
     yield "Prewrite, 1PC", calls.prewrite(now(), *puts, try_one_pc=True)
     yield "Prewrite, async", calls.prewrite(start := now(), *puts, use_async_commit=True)

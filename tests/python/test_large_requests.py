@@ -4,7 +4,7 @@ import urllib.request
 
 import pytest
 from client.answers import committed, is_empty, pairs
-from client.calls import batch_get, flashback, get, prepare_flashback, prewrite, put
+from client.calls import batch_get, flashback, get, prepare_flashback, prewrite, put, scan_lock
 from client.protos import kv
 
 
@@ -78,3 +78,21 @@ def test_no_put_overtakes_a_large_batch_with_an_earlier_timestamp(start):
         assert is_empty(call.result())
         read = client.ask(kv.RawBatchGetRequest(keys=[keys[0], *before]))
         assert {pair.value for pair in read.pairs} == {b"batch"}
+
+
+def test_locks_with_many_secondaries_are_listed_in_the_pool(own_region, key):
+    primaries, secondaries = [key + b"p%02d" % n for n in range(40)], [key + b"s%016d" % n for n in range(200)]
+    for start_ts, primary in enumerate(primaries, 10):
+        request = prewrite(start_ts, put(primary), use_async_commit=True, secondaries=secondaries)
+        assert not own_region.ask(request).errors
+    before = pool_jobs(own_region.store)
+    assert [lock.key for lock in own_region.ask(scan_lock(100, key, key + b"q")).locks] == primaries
+    assert pool_jobs(own_region.store) > before
+
+
+def test_the_parts_of_a_large_batch_scan_are_joined_in_the_pool(client, key):
+    written = {key + b"%d" % number: b"%d" % number * 400_000 for number in range(3)}
+    assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=pairs(written))))
+    ranges, before = [kv.KeyRange(start_key=each, end_key=each + b"\0") for each in written], pool_jobs(client.store)
+    assert list(client.ask(kv.RawBatchScanRequest(ranges=ranges, each_limit=1)).kvs) == pairs(written)
+    assert pool_jobs(client.store) > before

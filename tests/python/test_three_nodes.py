@@ -138,6 +138,7 @@ def test_all_peers_read_what_the_leader_has_acknowledged(cluster, place, client,
         assert peer.ask(get(key, now)) == kv.GetResponse(value=b"v")
         assert peer.ask(get(key, start)) == kv.GetResponse(not_found=True)
         assert peer.ask(batch_get([key, key + b"x"], now)).pairs == pairs({key: b"v"})
+        assert peer.ask(batch_get([key] + [key + b"x"] * 9000, now)).pairs == pairs({key: b"v"})
         assert peer.ask(scan(key, key + b"\xff", now)).pairs == pairs({key: b"v"})
         assert peer.ask(scan(key + b"\xff", key, now, reverse=True)).pairs == pairs({key: b"v"})
 

@@ -27,12 +27,14 @@ thread_local! {
     static BUDGET: Cell<Option<usize>> = const { Cell::new(None) };
     /// The first block that the running attempt did not find in the page cache.
     static MISSED: RefCell<Option<FileRange>> = const { RefCell::new(None) };
+    static REFUSED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
 /// Runs `read`, which uses [`Tier::Cache`](crate::Tier::Cache), with a bound on the blocks that it takes from the page
 /// cache. Also returns the first block that was not there. Once that is loaded, a new attempt gets further.
 pub fn attempt<T>(read: impl FnOnce() -> T) -> (T, Option<FileRange>) {
     BUDGET.set(Some(ATTEMPT_BYTES_MAX));
+    REFUSED_BYTES.set(0);
     let result = read();
     BUDGET.set(None);
     (result, MISSED.take())
@@ -42,6 +44,20 @@ pub fn attempt<T>(read: impl FnOnce() -> T) -> (T, Option<FileRange>) {
 /// used up its budget.
 pub(super) fn charge_value(bytes: usize) -> bool {
     BUDGET.replace(BUDGET.get().map(|left| left.saturating_sub(bytes))) != Some(0)
+}
+
+/// Like [`charge_value`], for a value that nothing has copied yet. Also refuses one that exceeds a whole budget.
+pub(crate) fn may_copy(bytes: usize) -> bool {
+    if bytes > ATTEMPT_BYTES_MAX {
+        REFUSED_BYTES.set(bytes);
+        return false;
+    }
+    charge_value(bytes)
+}
+
+/// Returns the size of the value that was too large for the [`attempt`] that has just ended, or 0.
+pub fn refused_bytes() -> usize {
+    REFUSED_BYTES.get()
 }
 
 /// Makes a database that is opened with `options` read its SSTs through this module.

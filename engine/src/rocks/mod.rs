@@ -35,7 +35,8 @@ use super::{
 };
 
 pub use call_counts::{CallCounts, with_call_counts};
-pub use file_system::attempt;
+pub(crate) use file_system::may_copy;
+pub use file_system::{attempt, refused_bytes};
 use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions, attempt, with_call_counts};
-use engine::{Engine, ReadError, Tier, WriteMode};
+use engine::{Engine, ReadError, RegionView, Tier, WriteMode};
 use executor::{BufferedFile, IoChoice};
-use mvcc::Cf;
+use mvcc::{Cf, Cursor as _, ReadView as _};
 
 const KEYS: u32 = 8000;
 /// Keys this far apart share neither a block nor a page.
@@ -69,6 +69,27 @@ fn large_blocks_and_long_attempts_are_left_to_the_pool() {
     let (found, missed) = attempt(|| (0..KEYS).map_while(|number| get(number).ok()).count());
     assert!((100..KEYS as usize / 2).contains(&found) && missed.is_none(), "{found}");
     assert_eq!(get(KEYS / 2), Ok(Some(value(KEYS / 2))), "the budget ends with the attempt");
+}
+
+#[test]
+fn cursors_leave_large_values_to_the_pool() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let engine = RocksEngine::open(dir.path(), &BlockCache::new(1 << 20), &RocksOptions::default());
+    let engine = Engine::Rocks(engine.expect("the database opens"));
+    let mut batch = engine.batch();
+    for (number, kib) in (0..).zip([512, 512, 512, 2048, 1]) {
+        batch.put(Cf::Default, &key(number), &vec![7; kib << 10]);
+    }
+    engine.write(batch, WriteMode::Blocking).expect("written");
+    let read = |tier| {
+        let view = RegionView::new(engine.snapshot(), tier, Bytes::new(), Bytes::new());
+        let mut cursor = view.cursor(Cf::Default, b"", b"").expect("a cursor");
+        (std::iter::from_fn(|| cursor.next_entry().ok()?).count(), cursor.next_entry().err())
+    };
+    assert_eq!(attempt(|| read(Tier::Cache)).0, (2, Some(ReadError::NotCached)));
+    assert_eq!(read(Tier::Cache), (3, Some(ReadError::NotCached)));
+    assert_eq!(engine::rocks::refused_bytes(), 2 << 20);
+    assert_eq!(read(Tier::Disk), (5, None));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! A resumable scan of the lock CF.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::peeked::Peeked;
@@ -8,13 +10,16 @@ use super::{KeyLocks, Lock, PessimisticLocks, Reader, TimeStamp, key};
 use crate::step::Step;
 use crate::{Cf, ReadError, ReadView};
 
+/// A step ends after decoding this many bytes. The primary lock of an async commit lists all its secondaries.
+const STEP_BYTES: usize = 64 << 10;
+
 /// Selects the locks that a scan returns.
 #[derive(Clone, Debug)]
 pub enum LockFilter {
     /// Locks with a `start_ts` at or below this timestamp.
     UpTo(TimeStamp),
-    /// Locks of these transactions.
-    OfTxns(Vec<TimeStamp>),
+    /// Locks of these transactions, which are in ascending order.
+    OfTxns(Arc<[TimeStamp]>),
     /// Pessimistic locks of this transaction.
     PessimisticOf(TimeStamp),
 }
@@ -23,7 +28,7 @@ impl LockFilter {
     pub(super) fn includes(&self, lock: &Lock) -> bool {
         match self {
             LockFilter::UpTo(ts) => lock.start_ts <= *ts,
-            LockFilter::OfTxns(transactions) => transactions.contains(&lock.start_ts),
+            LockFilter::OfTxns(transactions) => transactions.binary_search(&lock.start_ts).is_ok(),
             LockFilter::PessimisticOf(ts) => lock.start_ts == *ts && lock.is_pessimistic(),
         }
     }
@@ -87,6 +92,7 @@ impl LockScan {
         let reader = Reader::new(view);
         let mut cursor = Peeked::new(view.cursor(Cf::Lock, &self.lower, &self.upper)?);
         cursor.seek(&reader, &self.lower)?;
+        let mut bytes = 0;
         for _ in 0..entries.max(1) {
             let Some((encoded, stored)) = cursor.entry.take() else {
                 self.done = true;
@@ -101,6 +107,10 @@ impl LockScan {
                     self.done = true;
                     return Ok(Step::Done);
                 }
+            }
+            bytes += stored.len();
+            if bytes >= STEP_BYTES {
+                break;
             }
             cursor.advance(&reader)?;
         }

@@ -7,7 +7,7 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 /// The buffer of a message that spans chunks grows to this multiple of the bytes received.
 const GROWTH_FACTOR: usize = 4;
 /// Beyond this size it grows to the whole message, because a later copy would hold the core for too long.
-const COPIED_BYTES_MAX: usize = 4 << 20;
+const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// A received message, not yet decompressed.
 #[derive(Debug, PartialEq, Eq)]
@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_large_body_is_not_copied_again() {
         let mut deframer = Deframer::new(1 << 28);
-        deframer.feed([&prefix(false, 64 << 20)[..], &vec![0; 2 << 20]].concat().into());
+        deframer.feed([&prefix(false, 64 << 20)[..], &vec![0; 512 << 10]].concat().into());
         assert_eq!((deframer.next_message(), deframer.body.capacity()), (Ok(None), 64 << 20));
     }
 }

@@ -1,6 +1,7 @@
 //! The `tikvpb.Tikv` service: its method table, and the RPCs that address a whole store.
 
 pub(crate) mod batch;
+mod burst;
 mod commands;
 pub(crate) mod forward;
 pub(crate) mod router;
@@ -10,7 +11,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use executor::Class;
 use proto::kvrpcpb;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 
@@ -21,9 +21,6 @@ use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::command;
 use crate::types::header::Header;
 use shard::{Control, Reply, RequestTimes, TxnMessage};
-
-/// A larger unary request may have so many fields that the blocking pool searches it for its header.
-const SCANNED_ON_CORE_MAX: usize = 1 << 20;
 
 impl TikvService {
     /// Removes all versions and locks of the user keys in `[start, end)` from this store.
@@ -137,12 +134,7 @@ impl Service for ServiceHandle {
                 let arrived = net::call_arrival().unwrap_or_else(executor::now);
                 let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline };
                 Box::pin(async move {
-                    let header = if request.len() > SCANNED_ON_CORE_MAX {
-                        let body = request.clone();
-                        Box::pin(executor::blocking(Class::Foreground, move || parse_header(&body))).await?
-                    } else {
-                        parse_header(&request)?
-                    };
+                    let header = parse_header(&request).await?;
                     service.check_cluster(&header)?;
                     service.route(tag, request, &header, times).await
                 })

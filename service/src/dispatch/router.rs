@@ -20,8 +20,9 @@ use proto::rpc::{LocalFuture, Status};
 use proto::shallow::tag;
 
 use super::batch;
+use super::burst::Burst;
 use crate::TikvService;
-use crate::request::Request;
+use crate::request::{CANCELLATION_POLL, Request};
 use crate::state::metrics::count;
 use crate::types::header::Header;
 use crate::types::response::encode_region_error;
@@ -31,8 +32,8 @@ use shard::{CancelOnDrop, Cancellation, RegionError, RemoteRequest, RemoteRespon
 
 /// How long a request is retried while its region migrates or the target mailbox is full.
 const REROUTE_LIMIT: Duration = Duration::from_secs(1);
-/// How often [`unless_cancelled`] checks.
-const CANCELLATION_POLL: Duration = Duration::from_millis(20);
+/// A larger request may have so many fields that the blocking pool searches it for its header.
+const SCANNED_ON_CORE_MAX: usize = 1 << 20;
 
 impl TikvService {
     /// Serves a request on this core.
@@ -60,7 +61,7 @@ impl TikvService {
         if tag == tag::RAW_GET
             && !is_expired(&times, now)
             && let Some(get) = batch::RequestGroup::of_one(&body)
-            && let Some(Some(response)) = self.get_group(&get, |body| body, times.arrived).pop()
+            && let Some(Some(response)) = self.get_group(&get, |body| body, times.arrived, &Burst::new(now)).pop()
         {
             return RemoteResponse::Bytes(response);
         }
@@ -80,7 +81,7 @@ impl TikvService {
         arrived: Instant,
         deadline: Option<Instant>,
     ) -> Result<Bytes, Status> {
-        let header = parse_header(&body)?;
+        let header = parse_header(&body).await?;
         self.route(tag, body, &header, RequestTimes { arrived, queued: executor::now(), deadline }).await
     }
 
@@ -159,8 +160,14 @@ pub(super) async fn unless_cancelled<T>(
     None
 }
 
-pub(crate) fn parse_header(body: &Bytes) -> Result<Header, Status> {
-    Header::parse(body).map_err(|error| Status::internal(format!("request: {error}")))
+pub(crate) async fn parse_header(body: &Bytes) -> Result<Header, Status> {
+    let header = if body.len() > SCANNED_ON_CORE_MAX {
+        let body = body.clone();
+        Box::pin(executor::blocking(Class::Foreground, move || Header::parse(&body))).await
+    } else {
+        Header::parse(body)
+    };
+    header.map_err(|error| Status::internal(format!("request: {error}")))
 }
 
 /// A group of gets never waits, so it can serve any get whose deadline has not passed.
@@ -176,6 +183,10 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
     let (now, len) = (executor::now(), requests.len());
     let (mut puts, mut gets, mut singles) = (Vec::new(), Vec::new(), Vec::new());
     for request in requests {
+        if request.body.len() > SCANNED_ON_CORE_MAX {
+            executor::spawn_local(Class::Foreground, serve_large(service.clone(), from, request));
+            continue;
+        }
         // The sending core has parsed the header, so this cannot fail.
         let header = Header::parse(&request.body).unwrap_or_default();
         let group = match request.tag {
@@ -191,12 +202,24 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
     let (groups, puts) = batch::group_by_context(puts, |(put, _)| Some(&put.body));
     groups.into_iter().for_each(|puts| serve_puts(service, from, puts));
     let (groups, gets) = batch::group_gets(gets, |(get, _)| Some(&get.body));
-    groups.into_iter().for_each(|gets| serve_gets(service, from, gets));
-    puts.into_iter().chain(gets).for_each(|request| serve_single(service, from, request));
+    let burst = Burst::new(now);
+    groups.into_iter().for_each(|gets| serve_gets(service, from, gets, &burst));
+    for request in puts.into_iter().chain(gets) {
+        burst.start(service, move |service, _| serve_single(service, from, request));
+    }
     for request in singles {
-        if admit_remote(service, from, &request, executor::now()) {
-            serve_single(service, from, request);
-        }
+        burst.start(service, move |service, now| admit_and_serve(service, from, request, now));
+    }
+}
+
+async fn serve_large(service: Rc<TikvService>, from: CoreId, request: RemoteRequest) {
+    let header = parse_header(&request.body).await.unwrap_or_default();
+    admit_and_serve(&service, from, (request, header), executor::now());
+}
+
+fn admit_and_serve(service: &Rc<TikvService>, from: CoreId, request: Remote, now: Instant) {
+    if admit_remote(service, from, &request, now) {
+        serve_single(service, from, request);
     }
 }
 
@@ -222,12 +245,12 @@ fn serve_puts(service: &Rc<TikvService>, from: CoreId, puts: batch::RequestGroup
     });
 }
 
-fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup<Remote>) {
-    let responses = service.get_group(&gets, |(get, _)| &get.body, gets.requests[0].0.times.arrived);
+fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup<Remote>, burst: &Burst) {
+    let responses = service.get_group(&gets, |(get, _)| &get.body, gets.requests[0].0.times.arrived, burst);
     for (get, response) in gets.requests.into_iter().zip(responses) {
         match response {
             Some(response) => service.host.reply(from, get.0.token, RemoteResponse::Bytes(response)),
-            None => serve_single(service, from, get),
+            None => burst.start(service, move |service, _| serve_single(service, from, get)),
         }
     }
 }

@@ -17,12 +17,18 @@ use crate::types::response::Outcome;
 
 /// The most tasks of a store batch that are served. TiDB sends the others again, one by one.
 const BATCHED_TASKS_MAX: usize = 64;
+/// The same for the size of the tasks' requests, which the core encodes. Each has a copy of the plan.
+const BATCHED_BYTES_MAX: usize = 1 << 20;
 
 impl Request {
     pub(super) async fn coprocess(&mut self, mut message: cop::Request) -> Outcome<cop::Response> {
         let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
         let cancellation = self.cancellation.clone();
-        let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX);
+        let (plan_bytes, mut total) = (message.data.len(), 0);
+        let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX).take_while(|task| {
+            total += plan_bytes + task.encoded_len();
+            total <= BATCHED_BYTES_MAX
+        });
         let message = Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message));
         // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
         let batched = join_all(tasks.map(async |task| {

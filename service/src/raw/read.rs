@@ -222,7 +222,12 @@ impl Request {
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
             let pairs = self.run_scan(&read, scan, all.bytes()).await?.into_pairs();
             self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
-            all.append(pairs);
+            let cost = all.append_cost(&pairs);
+            let append = move || {
+                all.append(pairs);
+                all
+            };
+            all = self.for_bytes(cost, append).await;
         }
         Ok(all.into())
     }

@@ -36,6 +36,15 @@ impl Request {
         self.for_keys(if self.are_large(pairs) { usize::MAX } else { pairs }, work)
     }
 
+    /// Like [`Request::for_keys`], for `work` that copies `bytes`.
+    pub(crate) fn for_bytes<T: Send + 'static>(
+        &mut self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> {
+        self.for_keys(if bytes > COPIED_ON_CORE_MAX { usize::MAX } else { 0 }, work)
+    }
+
     /// Passes `items` to `visit` in slices, and yields after each but the last. An empty list is one slice.
     pub(crate) async fn in_slices<'a, T>(
         &self,

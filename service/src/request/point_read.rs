@@ -40,6 +40,8 @@ impl Request {
     ) -> Outcome<T> {
         let view = region_view(read, Tier::Cache);
         let mut loads_left = if keys <= BATCHED_KEYS_MAX { LOADS_MAX } else { 0 };
+        // The size of the result, if that is known to be too large for the core or the quota.
+        let mut needed = 0;
         let cached = loop {
             if self.are_many(keys) {
                 break Err(ReadError::NotCached);
@@ -48,6 +50,7 @@ impl Request {
             if !matches!(cached, Err(ReadError::NotCached)) {
                 break cached;
             }
+            needed = engine::rocks::refused_bytes();
             self.record_cache_miss();
             let Some(block) = missed.filter(|_| loads_left > 0) else { break cached };
             loads_left -= 1;
@@ -58,8 +61,6 @@ impl Request {
                 break cached;
             }
         };
-        // The size of the result, if that is known and exceeded the quota.
-        let mut needed = 0;
         match cached {
             Err(ReadError::NotCached) => {}
             Ok(found) if !self.service.response_quota.can_grow(&self.reservation, bytes(&found)) => {
@@ -71,13 +72,14 @@ impl Request {
         loop {
             if needed > 0 {
                 self.wait_for_quota().await?;
+                self.check_deadline()?;
                 // Reserve before reading: when the quota frees up, many requests wake at once.
                 let total = self.tracker.bytes + needed as u64;
                 self.service.response_quota.reserve(&mut self.reservation, total);
             }
             let (work_copy, view) = (work.clone(), view.clone());
             let (job, since) = (move || work_copy(&view), executor::now());
-            let found = if keys <= BATCHED_KEYS_MAX {
+            let found = if keys <= BATCHED_KEYS_MAX && needed == 0 {
                 executor::blocking_read(job).await?
             } else {
                 self.in_pool(Class::Foreground, job).await?

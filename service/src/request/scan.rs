@@ -14,6 +14,7 @@ use crate::request::{Request, region_view};
 use crate::types::memory_quota::Reservation;
 use crate::types::response::Outcome;
 use crate::types::stage::Stage;
+use engine::rocks::attempt;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
 
@@ -49,7 +50,7 @@ impl Request {
         self.wait_for_quota().await?;
         let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
         let mut cursors = Cursors::default();
-        let mut step = scan.step(&view, &mut cursors, SCAN_SLICE);
+        let (mut step, _) = attempt(|| scan.step(&view, &mut cursors, SCAN_SLICE));
         if step == Ok(Step::More) {
             self.reserve_quota(before + scan.bytes())?;
             let (service, reservation) = (self.service.clone(), std::mem::take(&mut self.reservation));
@@ -132,7 +133,7 @@ impl<W: Scanner> ShortScan<W> {
         let (quota, mut step) = (&self.service.response_quota, Ok(Step::More));
         for _ in 0..SHORT_SCAN_SLICES * SCAN_SLICE / LONG_SCAN_SLICE {
             quota.wait(&mut self.reservation).await?;
-            step = self.scan.step(&self.view, &mut self.cursors, LONG_SCAN_SLICE);
+            (step, _) = attempt(|| self.scan.step(&self.view, &mut self.cursors, LONG_SCAN_SLICE));
             quota.reserve(&mut self.reservation, self.before + self.scan.bytes());
             if step != Ok(Step::More) || self.scan.bytes() >= SHORT_SCAN_BYTES {
                 break;

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use base::Instant;
 use proto::shallow::Command;
 
+use crate::types::command;
 use crate::types::header::Header;
 
 /// Every stream may read ahead this far, even if the core's quota is exhausted.
@@ -25,6 +26,32 @@ pub(crate) struct Received {
     /// `None` if the command is malformed or has no context.
     pub(crate) header: Option<Header>,
     pub(crate) arrived: Instant,
+}
+
+impl Received {
+    pub(crate) fn new(command: Command, arrived: Instant) -> Received {
+        let header = if command::is_supported(command.tag) { Header::parse(&command.body).ok() } else { None };
+        Received { command, header, arrived }
+    }
+}
+
+/// The commands of one message, which any thread can prepare for [`Intake::append`].
+pub(crate) struct Parsed(VecDeque<(Received, u64)>);
+
+impl Parsed {
+    pub(crate) fn new(commands: Vec<Command>, message_bytes: usize, arrived: Instant) -> Parsed {
+        let each = share_of(message_bytes, commands.len());
+        Parsed(commands.into_iter().map(|command| (Received::new(command, arrived), each)).collect())
+    }
+
+    pub(crate) fn headers(&self) -> impl Iterator<Item = &Header> {
+        self.0.iter().filter_map(|(received, _)| received.header.as_ref())
+    }
+}
+
+/// Returns the memory that each of a message's commands accounts for.
+fn share_of(message_bytes: usize, commands: usize) -> u64 {
+    (message_bytes / commands.max(1) + size_of::<(Received, u64)>()) as u64
 }
 
 /// One core's quota for commands that its streams have read ahead.
@@ -73,14 +100,27 @@ impl Intake {
         receive: impl Fn(Command) -> Result<Received, E>,
     ) -> Result<(), E> {
         let (before, count) = (self.commands.len(), commands.len());
-        let each = (message_bytes / count.max(1) + size_of::<(Received, u64)>()) as u64;
+        let each = share_of(message_bytes, count);
         for command in commands {
             let received = receive(command).inspect_err(|_| self.commands.truncate(before))?;
             self.commands.push_back((received, each));
         }
-        self.bytes += each * count as u64;
-        self.quota.bytes.update(|bytes| bytes + each * count as u64);
+        self.charge(each * count as u64);
         Ok(())
+    }
+
+    pub(crate) fn append(&mut self, Parsed(mut commands): Parsed) {
+        self.charge(commands.front().map_or(0, |(_, each)| each * commands.len() as u64));
+        if self.is_empty() {
+            self.commands = commands;
+        } else {
+            self.commands.append(&mut commands);
+        }
+    }
+
+    fn charge(&mut self, added: u64) {
+        self.bytes += added;
+        self.quota.bytes.update(|bytes| bytes + added);
     }
 
     pub(crate) fn len(&self) -> usize {

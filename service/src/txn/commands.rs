@@ -1,7 +1,10 @@
 //! Handlers of the transactional write commands.
 
+use std::sync::Arc;
+
 use base::RegionId;
 use bytes::Bytes;
+use executor::PoolDrop;
 use mvcc::txn::command;
 use mvcc::txn::{LockFilter, LockScan, Plan, Planned, Reader, TimeStamp, TxnError};
 use proto::kvrpcpb::{self as kv, Context};
@@ -145,9 +148,12 @@ impl Request {
             let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
             return self.command(job, move |reader| command::resolve_keys(reader, &message)).await;
         }
-        let decisions = command::decisions(&message)?;
-        let filter = LockFilter::OfTxns(decisions.keys().copied().collect());
-        self.for_each_lock_batch(message.context.clone(), filter, move |reader, keys| {
+        let (context, count) = (message.context.take(), message.txn_infos.len());
+        let decide =
+            move || command::decisions(&message).map(|all| (LockFilter::OfTxns(all.keys().copied().collect()), all));
+        let (filter, decisions) = self.for_keys(count, decide).await?;
+        let decisions = Arc::new(PoolDrop::new(self.are_many(count), decisions));
+        self.for_each_lock_batch(context, filter, move |reader, keys| {
             command::resolve_scanned(reader, &decisions, keys)
         })
         .await?;

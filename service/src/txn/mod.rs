@@ -177,10 +177,10 @@ fn encode_all<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
     keys.into_iter().map(|user_key| key::encode(user_key)).collect()
 }
 
-/// Returns the single-key range of each user key.
-fn ranges_of<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<kv::KeyRange> {
+/// Returns ranges that cover the user keys.
+fn ranges_of(keys: &[Bytes]) -> Vec<kv::KeyRange> {
     let range = |key: &Bytes| kv::KeyRange { start_key: key.clone(), end_key: [&key[..], &[0]].concat().into() };
-    keys.into_iter().map(range).collect()
+    replica_read::ranges_to_check(keys.iter().map(range))
 }
 
 /// Returns whether any node could accept a change's key. A rollback record on a longer key would protect nothing.

@@ -26,7 +26,7 @@ impl Request {
         let key = message.key;
         self.check_txn(&context, [&key])?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
-        let read = self.snapshot_at(&context, &options, || ranges_of([&key])).await?;
+        let read = self.snapshot_at(&context, &options, || ranges_of(std::slice::from_ref(&key))).await?;
         self.service.concurrency.check(&key, &options)?;
         let encoded = key::encode(&key);
         self.check_inside(&read, [&encoded])?;
@@ -61,7 +61,7 @@ impl Request {
         let keys = self.pool_dropped(message.keys);
         self.in_slices(&keys, |keys| self.check_txn(&context, keys)).await?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
-        let read = self.snapshot_at(&context, &options, || ranges_of(&*keys)).await?;
+        let read = self.snapshot_at(&context, &options, || ranges_of(&keys)).await?;
         let mut lock_checks = self.service.concurrency.check_each(&keys, &options);
         let mut pairs = Vec::with_capacity(keys.len());
         for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {
@@ -191,7 +191,9 @@ impl Request {
             scan.include_pessimistic_locks(locks)
         })?;
         let locks = self.run_scan(&read, scan, 0).await?.into_locks();
-        let locks = self.for_keys(locks.len(), move || txn::lock_infos(&locks)).await;
+        let keys =
+            locks.iter().take(self.service.keys_on_core_max + 1).map(|(_, lock)| 1 + lock.secondaries.len()).sum();
+        let locks = self.for_keys(keys, move || txn::lock_infos(&locks)).await;
         Ok(kv::ScanLockResponse { locks, ..Default::default() })
     }
 

@@ -26,6 +26,13 @@ use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
 /// How long a read waits for the leader's response.
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
+/// A read of more ranges has the leader check its whole region. It may then wait for a write to a key that it does not read.
+const RANGES_MAX: usize = 8192;
+
+/// Returns the ranges in which the leader must look for memory locks.
+pub(super) fn ranges_to_check(ranges: impl ExactSizeIterator<Item = kv::KeyRange>) -> Vec<kv::KeyRange> {
+    if ranges.len() > RANGES_MAX { vec![kv::KeyRange::default()] } else { ranges.collect() }
+}
 
 impl Request {
     /// Takes a snapshot for a replica read of `ranges`. Returns `None` if this peer is the leader.
@@ -134,5 +141,12 @@ mod tests {
         assert_eq!(clip_to_region(&region, &range("a", "c")), (b, key::encode(b"c")));
         assert_eq!(clip_to_region(&region, &range("c", "e")), (key::encode(b"c"), d));
         assert_eq!(clip_to_region(&metapb::Region::default(), &range("c", "")), (key::encode(b"c"), Bytes::new()));
+    }
+
+    #[test]
+    fn very_many_ranges_become_one_without_bounds() {
+        let range = kv::KeyRange { start_key: "a".into(), end_key: "b".into() };
+        let checked = |count| ranges_to_check(std::iter::repeat_n(range.clone(), count));
+        assert_eq!((checked(RANGES_MAX).len(), checked(RANGES_MAX + 1)), (RANGES_MAX, vec![kv::KeyRange::default()]));
     }
 }

@@ -24,9 +24,20 @@ pub async fn safe_bounds(
     region: &metapb::Region,
     keys: Vec<Vec<u8>>,
 ) -> Result<Vec<Vec<u8>>, TaskError> {
-    let bounds: Vec<Vec<u8>> = keys.iter().map(|key| encoded_bound(key)).collect();
-    let encode = bounds == keys || api == ApiMode::V2 || has_transactional_data(shard, region).await?;
-    Ok(if encode { bounds } else { keys.iter().map(|key| without_timestamp(key).to_vec()).collect() })
+    let count = keys.len();
+    let (are_encoded, keys) = for_keys(count, move || (keys.iter().all(|key| encoded_bound(key) == *key), keys)).await;
+    if are_encoded {
+        return Ok(keys);
+    }
+    let encode = api == ApiMode::V2 || has_transactional_data(shard, region).await?;
+    let bound = move |key: Vec<u8>| if encode { encoded_bound(&key) } else { without_timestamp(&key).to_vec() };
+    Ok(for_keys(count, move || keys.into_iter().map(bound).collect()).await)
+}
+
+/// Runs `work` in the blocking pool if it handles many keys.
+async fn for_keys<T: Send + 'static>(count: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
+    const KEYS_ON_CORE_MAX: usize = 1024;
+    if count > KEYS_ON_CORE_MAX { executor::blocking(Class::Foreground, work).await } else { work() }
 }
 
 /// Strips the timestamp if `key` has the form of a version: an encoded key and a timestamp. For a raw key that happens

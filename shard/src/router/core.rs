@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::{ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
@@ -22,6 +23,8 @@ use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
 
 /// Maximum messages that a core handles before it yields to other tasks.
 const MESSAGES_PER_PASS: usize = 256;
+/// How long a core handles messages before it lets other tasks run.
+const RUN_TIME_MAX: Duration = Duration::from_millis(1);
 
 /// State shared by all cores of a node.
 pub struct NodeShared {
@@ -278,12 +281,13 @@ impl CoreHost {
 
     /// Reads the mailbox until it closes. Handles replies and route updates, and passes other messages to `handler`.
     pub async fn run_mailbox(self: Rc<Self>, mut mailbox: MailboxReceiver<CoreMessage>, handler: impl Fn(CoreMessage)) {
-        let mut messages = Vec::new();
+        let (mut messages, mut busy) = (Vec::new(), Duration::ZERO);
         loop {
             if mailbox.recv_many(&mut messages, MESSAGES_PER_PASS).await == 0 {
                 return;
             }
             for message in messages.drain(..) {
+                let started = executor::now();
                 match message {
                     CoreMessage::Replies(replies) => self.dispatch_replies(replies),
                     CoreMessage::Control(control) => match *control {
@@ -291,6 +295,11 @@ impl CoreHost {
                         other => handler(CoreMessage::Control(Box::new(other))),
                     },
                     other => handler(other),
+                }
+                busy += executor::now().since(started);
+                if busy >= RUN_TIME_MAX {
+                    busy = Duration::ZERO;
+                    executor::yield_now().await;
                 }
             }
         }

@@ -86,7 +86,7 @@ impl StartTsSearch {
     /// # Errors
     /// If a key is malformed.
     pub fn include_pessimistic_locks(&mut self, in_memory: &PessimisticLocks) -> Result<(), ReadError> {
-        let filter = LockFilter::OfTxns(vec![self.start_ts]);
+        let filter = LockFilter::OfTxns([self.start_ts].into());
         let locks = in_memory.in_range(&self.region.0, &self.region.1, &filter)?;
         self.found = locks.into_iter().next().map(|(key, _)| key);
         Ok(())

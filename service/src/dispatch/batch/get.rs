@@ -15,6 +15,7 @@ use proto::shallow::wire::{Fields, bytes_len, put_bytes};
 
 use super::RequestGroup;
 use crate::TikvService;
+use crate::dispatch::burst::Burst;
 use crate::raw::read::cache_row;
 use crate::request::{Request, region_view};
 use crate::types::tracker::Tracker;
@@ -37,11 +38,12 @@ impl TikvService {
         gets: &RequestGroup<T>,
         get: impl Fn(&T) -> &Bytes,
         arrived: Instant,
+        burst: &Burst,
     ) -> Vec<Option<Bytes>> {
         let Some(mut shared_read) = SharedRead::new(self, &gets.context, arrived) else {
             return vec![None; gets.requests.len()];
         };
-        let responses: Vec<_> = gets.requests.iter().map(|request| shared_read.get(get(request))).collect();
+        let responses: Vec<_> = gets.requests.iter().map(|request| shared_read.get(get(request), burst)).collect();
         let (tracker, region) = (&shared_read.request.tracker, RegionId(shared_read.read.region.id));
         let served = responses.iter().flatten().count();
         let shared = served.saturating_sub(1) as u64;
@@ -95,17 +97,17 @@ impl SharedRead {
         Some(SharedRead { request, context, reader, shard, read, view, credit: INITIAL_CREDIT })
     }
 
-    fn get(&mut self, body: &Bytes) -> Option<Bytes> {
+    fn get(&mut self, body: &Bytes, burst: &Burst) -> Option<Bytes> {
         let key = key_of(body)?;
         self.request.check_raw_request(&self.context, "", [&key]).ok()?;
         self.request.check_keys(&self.read, [&key]).ok()?;
-        self.get_from_row_cache(&key).or_else(|| self.get_from_block_cache(&key))
+        self.get_from_row_cache(&key, burst).or_else(|| self.get_from_block_cache(&key, burst))
     }
 
-    fn get_from_row_cache(&mut self, key: &[u8]) -> Option<Bytes> {
+    fn get_from_row_cache(&mut self, key: &[u8], burst: &Burst) -> Option<Bytes> {
         let encode = |row: Row<&[u8]>| {
             let is_alive = RawValue { value: row.value, expires: row.time, deleted: false }.is_alive(self.reader.now);
-            if is_alive { encode_value(&mut self.request, row.value) } else { None }
+            if is_alive { encode_value(&mut self.request, row.value, burst) } else { None }
         };
         match self.reader.mode {
             RawMode::V2 => self.shard.with_row(&self.read, KeyKind::Raw, &RawMode::V2.prefix(key), encode)?,
@@ -113,8 +115,8 @@ impl SharedRead {
         }
     }
 
-    fn get_from_block_cache(&mut self, key: &[u8]) -> Option<Bytes> {
-        if self.credit == 0 {
+    fn get_from_block_cache(&mut self, key: &[u8], burst: &Burst) -> Option<Bytes> {
+        if self.credit == 0 || !burst.has_space() {
             return None;
         }
         let result = mvcc::raw::get(&self.view, self.reader, key);
@@ -123,13 +125,14 @@ impl SharedRead {
             return Some(proto::rpc::encode(&RawGetResponse { not_found: true, ..Default::default() }));
         };
         cache_row(&self.shard, &self.read, self.reader, key, &value);
-        encode_value(&mut self.request, &value.value)
+        encode_value(&mut self.request, &value.value, burst)
     }
 }
 
-/// Encodes the response for `value`, or returns `None` if the response quota is exhausted.
-fn encode_value(request: &mut Request, value: &[u8]) -> Option<Bytes> {
-    let quota = Some(&request.service.response_quota).filter(|quota| quota.has_space(value.len()))?;
+/// Encodes the response for `value`, or returns `None` if the burst or the response quota is exhausted.
+fn encode_value(request: &mut Request, value: &[u8], burst: &Burst) -> Option<Bytes> {
+    let quota = Some(&request.service.response_quota)
+        .filter(|quota| burst.charge(value.len()) && quota.has_space(value.len()))?;
     request.tracker.keys += 1;
     request.tracker.bytes += value.len() as u64;
     let mut response = Vec::with_capacity(bytes_len(VALUE, value));

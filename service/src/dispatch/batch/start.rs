@@ -14,6 +14,7 @@ use proto::{kvrpcpb, tikvpb};
 
 use super::stream::Stream;
 use super::{RequestGroup, group_by_context, group_gets};
+use crate::dispatch::burst::Burst;
 use crate::dispatch::router::unless_cancelled;
 use crate::state::intake::{Intake, Received};
 use crate::state::metrics::count;
@@ -62,8 +63,9 @@ pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mu
     let (groups, puts) = group_by_context(puts, body_of);
     groups.into_iter().for_each(|puts| start_puts(stream, puts));
     let (groups, gets) = group_gets(gets, body_of);
-    groups.into_iter().for_each(|gets| start_gets(stream, gets));
-    puts.into_iter().chain(gets).for_each(|received| start_local(stream, received));
+    let burst = Burst::new(now);
+    groups.into_iter().for_each(|gets| start_gets(stream, gets, &burst));
+    puts.into_iter().chain(gets).for_each(|received| burst.start(stream, |stream, _| start_local(stream, received)));
 }
 
 /// Starts one of the `singles` of [`start_slice`].
@@ -169,12 +171,12 @@ fn start_puts(stream: &Rc<Stream>, puts: RequestGroup<Received>) {
 }
 
 /// Serves raw gets on this core from one snapshot, and the remaining ones individually.
-fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Received>) {
-    let responses = stream.service.get_group(&gets, |get| &get.command.body, gets.requests[0].arrived);
+fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Received>, burst: &Burst) {
+    let responses = stream.service.get_group(&gets, |get| &get.command.body, gets.requests[0].arrived, burst);
     for (get, response) in gets.requests.into_iter().zip(responses) {
         match response {
             Some(response) => stream.respond(get.command.id, tag::RAW_GET, response),
-            None => start_local(stream, get),
+            None => burst.start(stream, |stream, _| start_local(stream, get)),
         }
     }
 }

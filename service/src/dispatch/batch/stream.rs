@@ -17,17 +17,16 @@ use std::time::Duration;
 
 use base::Instant;
 use bytes::Bytes;
-use executor::{Notify, Task};
-use proto::rpc::{Code, RawInbound, RawOutbound, Status};
+use executor::{Class, Notify, Task};
+use proto::rpc::{Code, LocalFuture, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, StoreStatus, tag};
 use shard::{CancelOnDrop, Cancellation};
 
 use super::start::{start_single, start_slice};
 use crate::TikvService;
-use crate::state::intake::{Intake, Received};
+use crate::state::intake::{Intake, Parsed, Received};
 use crate::state::metrics::count;
 use crate::types::command;
-use crate::types::header::Header;
 use crate::types::response::{encode_region_error, text_error};
 
 /// No more commands start while a stream has this many in flight.
@@ -36,6 +35,8 @@ const IN_FLIGHT_MAX: usize = 4096;
 const UNSENT_MAX: usize = 1024;
 /// How long a stream starts commands before it yields.
 const RUN_TIME_MAX: Duration = Duration::from_micros(500);
+/// A larger message is split into commands in the blocking pool.
+const PARSED_ON_CORE_MAX: usize = 256 << 10;
 /// Maximum number of responses per message, as in TiKV.
 const RESPONSES_PER_MESSAGE: usize = 128;
 /// Maximum size of the responses in a message. A single response may exceed it.
@@ -139,6 +140,8 @@ pub(crate) async fn serve(
 struct Reader<'a> {
     stream: &'a Rc<Stream>,
     inbound: Box<dyn RawInbound>,
+    /// A large message in the blocking pool. Later ones stay unread meanwhile.
+    parsing: Option<LocalFuture<Result<Parsed, Status>>>,
     intake: Intake,
     /// Local commands of the latest slice that have not started. They count as in flight.
     singles: VecDeque<Received>,
@@ -148,7 +151,7 @@ struct Reader<'a> {
 
 async fn read(stream: &Rc<Stream>, inbound: Box<dyn RawInbound>) -> Result<(), Status> {
     let intake = Intake::new(stream.service.read_ahead.clone());
-    let mut reader = Reader { stream, inbound, intake, singles: VecDeque::new(), end: None };
+    let mut reader = Reader { stream, inbound, parsing: None, intake, singles: VecDeque::new(), end: None };
     loop {
         let mut freed = std::pin::pin!(stream.capacity_freed.notified());
         let step = poll_fn(|cx| match reader.poll(cx) {
@@ -197,6 +200,12 @@ impl Reader<'_> {
     /// Returns whether all available messages were read.
     fn read_messages(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         while self.can_read() {
+            if let Some(parsing) = &mut self.parsing {
+                let Poll::Ready(parsed) = parsing.as_mut().poll(cx) else { return true };
+                self.parsing = None;
+                self.end = parsed.map(|parsed| self.intake.append(parsed)).err().map(Err);
+                continue;
+            }
             match self.inbound.poll_message(cx) {
                 Poll::Pending => return true,
                 Poll::Ready(None) => self.end = Some(Ok(())),
@@ -211,11 +220,15 @@ impl Reader<'_> {
     fn receive(&mut self, message: &Bytes, arrived: Instant) -> Result<(), Status> {
         let service = &self.stream.service;
         count(&service.metrics.batches);
+        if message.len() > PARSED_ON_CORE_MAX {
+            self.parsing = Some(Box::pin(parse_in_pool(service.clone(), message.clone(), arrived)));
+            return Ok(());
+        }
         self.intake.push(shallow::batch_commands(message)?, message.len(), |command| {
-            let header = if command::is_supported(command.tag) { Header::parse(&command.body).ok() } else { None };
+            let received = Received::new(command, arrived);
             // A message for another cluster closes the stream before any of its commands starts.
-            header.as_ref().map_or(Ok(()), |header| service.check_cluster(header))?;
-            Ok(Received { command, header, arrived })
+            received.header.as_ref().map_or(Ok(()), |header| service.check_cluster(header))?;
+            Ok(received)
         })
     }
 
@@ -231,6 +244,13 @@ impl Reader<'_> {
             }
         }
     }
+}
+
+async fn parse_in_pool(service: Rc<TikvService>, message: Bytes, arrived: Instant) -> Result<Parsed, Status> {
+    let parse = move || shallow::batch_commands(&message).map(|commands| Parsed::new(commands, message.len(), arrived));
+    let parsed = executor::blocking(Class::Foreground, parse).await?;
+    parsed.headers().try_for_each(|header| service.check_cluster(header))?;
+    Ok(parsed)
 }
 
 /// Sends responses as they become ready, batching those that are queued.

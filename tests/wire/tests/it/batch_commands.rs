@@ -278,6 +278,40 @@ fn batched_gets_match_unary_gets() {
 }
 
 #[test]
+fn gets_of_large_values_leave_their_group() {
+    with_node(1, "", async |node| {
+        let (context, value) = (node.context(b"a").await, "v".repeat(300 << 10));
+        let mut call = node.tikv.open(PATH, &[]).await;
+        call.send(&message(vec![(0, put(&context, "a", &value))]), false);
+        receive(&mut call, 1).await;
+        call.send(&message((0..40).map(|id| (id, get(&context, "a"))).collect()), false);
+        for response in receive(&mut call, 40).await.0.into_values() {
+            assert!(matches!(response.cmd, Some(ResponseCmd::RawGet(got)) if got.value == value));
+        }
+        assert!(node.cluster.metric("basalt_service_shared_reads_total") <= 2, "three values fit in 1 MiB");
+    });
+}
+
+#[test]
+fn large_messages_are_served_to_the_end_of_their_stream() {
+    with_node(1, "", async |node| {
+        let context = node.context(b"a").await;
+        let gets = |ids: std::ops::Range<u64>, context| message(ids.map(|id| (id, get(context, "a"))).collect());
+        let mut call = node.tikv.open(PATH, &[]).await;
+        for ids in [0..20_000, 20_000..20_001, 20_001..40_000] {
+            call.send(&gets(ids, &context), false);
+        }
+        call.close();
+        assert!(receive(&mut call, 40_000).await.0.into_keys().eq(0..40_000));
+        assert_eq!((call.next().await, call.finish().await.code), (None, 0));
+
+        let (mut call, foreign) = (node.tikv.open(PATH, &[]).await, Context { cluster_id: 1, ..context.clone() });
+        call.send(&gets(0..20_000, &foreign), false);
+        assert_eq!((call.next().await, call.finish().await.code), (None, code::INVALID_ARGUMENT));
+    });
+}
+
+#[test]
 fn stream_reports_health_feedback_once_a_second() {
     with_node(1, "", async |node| {
         let mut call = node.tikv.open(PATH, &[]).await;

@@ -1,0 +1,44 @@
+//! Limits on the work that one task does for requests that have arrived together.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use base::Instant;
+use executor::Class;
+
+/// Later requests start in tasks of their own, between which the core can do other work.
+const RUN_TIME_MAX: Duration = Duration::from_millis(1);
+/// Bytes of values that the groups of gets may copy.
+const VALUE_BYTES_MAX: usize = 1 << 20;
+
+/// The requests that start in one poll.
+pub(crate) struct Burst {
+    started: Instant,
+    value_bytes: Cell<usize>,
+}
+
+impl Burst {
+    pub(super) fn new(started: Instant) -> Burst {
+        Burst { started, value_bytes: Cell::new(0) }
+    }
+
+    /// Counts a value, and returns whether it may be copied.
+    pub(super) fn charge(&self, bytes: usize) -> bool {
+        self.value_bytes.update(|before| before + bytes);
+        self.has_space()
+    }
+
+    pub(super) fn has_space(&self) -> bool {
+        self.value_bytes.get() <= VALUE_BYTES_MAX
+    }
+
+    /// Calls `start` with `owner` and the current time: at once, or in a new task if the burst has reached a limit.
+    pub(super) fn start<T: Clone + 'static>(&self, owner: &T, start: impl FnOnce(&T, Instant) + 'static) {
+        let now = executor::now();
+        if now.since(self.started) < RUN_TIME_MAX && self.has_space() {
+            return start(owner, now);
+        }
+        let owner = owner.clone();
+        executor::spawn_local(Class::Foreground, async move { start(&owner, executor::now()) });
+    }
+}
