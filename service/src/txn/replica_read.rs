@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use bytes::Bytes;
-use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
+use mvcc::txn::{Isolation, ReadOptions, TimeStamp, TxnError, key};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb;
 use proto::rpc::{CallContext, Status};
@@ -30,8 +30,16 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 const RANGES_MAX: usize = 8192;
 
 /// Returns the ranges in which the leader must look for memory locks.
-pub(super) fn ranges_to_check(ranges: impl ExactSizeIterator<Item = kv::KeyRange>) -> Vec<kv::KeyRange> {
-    if ranges.len() > RANGES_MAX { vec![kv::KeyRange::default()] } else { ranges.collect() }
+pub(super) fn ranges_to_check(
+    ranges: impl ExactSizeIterator<Item = kv::KeyRange>,
+    isolation: Isolation,
+) -> Vec<kv::KeyRange> {
+    // Under `RCCheckTS` even later locks conflict, so a check of the whole region might never pass.
+    if ranges.len() > RANGES_MAX && isolation != Isolation::ReadCommittedCheckTs {
+        vec![kv::KeyRange::default()]
+    } else {
+        ranges.collect()
+    }
 }
 
 impl Request {
@@ -146,7 +154,9 @@ mod tests {
     #[test]
     fn very_many_ranges_become_one_without_bounds() {
         let range = kv::KeyRange { start_key: "a".into(), end_key: "b".into() };
-        let checked = |count| ranges_to_check(std::iter::repeat_n(range.clone(), count));
-        assert_eq!((checked(RANGES_MAX).len(), checked(RANGES_MAX + 1)), (RANGES_MAX, vec![kv::KeyRange::default()]));
+        let checked = |count, isolation| ranges_to_check(std::iter::repeat_n(range.clone(), count), isolation);
+        assert_eq!(checked(RANGES_MAX, Isolation::Snapshot).len(), RANGES_MAX);
+        assert_eq!(checked(RANGES_MAX + 1, Isolation::Snapshot), [kv::KeyRange::default()]);
+        assert_eq!(checked(RANGES_MAX + 1, Isolation::ReadCommittedCheckTs).len(), RANGES_MAX + 1);
     }
 }
