@@ -4,7 +4,9 @@ import urllib.request
 
 import pytest
 from client.answers import committed, is_empty, pairs
+from client.batch import Stream
 from client.calls import batch_get, flashback, get, prepare_flashback, prewrite, put, scan_lock
+from client.patience import wait_for
 from client.protos import kv
 
 
@@ -96,3 +98,23 @@ def test_the_parts_of_a_large_batch_scan_are_joined_in_the_pool(client, key):
     ranges, before = [kv.KeyRange(start_key=each, end_key=each + b"\0") for each in written], pool_jobs(client.store)
     assert list(client.ask(kv.RawBatchScanRequest(ranges=ranges, each_limit=1)).kvs) == pairs(written)
     assert pool_jobs(client.store) > before
+
+
+@pytest.mark.parametrize(("version", "api"), [(1, kv.V1), (2, kv.V2)])
+def test_results_from_the_pool_stay_within_the_response_quota(start, version, api):
+    """The quota holds less than three of the responses, and the client reads none."""
+    config = f"storage.api-version = {version}\nmemory-usage-limit = '1GiB'\n"
+    with start(f"quota-{version}", api_version=api, config=config) as cluster:
+        key, value, counted = b"r\0\0\0k", bytes(1_100_000), []
+        client = cluster.client(key)
+        assert is_empty(client.ask(kv.RawPutRequest(key=key, value=value)))
+        before = client.store.metric("basalt_service_region_errors_total")
+
+        def is_refusing():
+            counted.append(client.store.metric("basalt_service_answer_bytes") / (10 * len(value)))
+            return client.store.metric("basalt_service_region_errors_total") > before
+
+        with Stream(client.store) as stream:
+            stream.send([client.filled(kv.RawBatchGetRequest(keys=[key] * 10))] * 40)
+            wait_for("a read to give up on the quota", is_refusing, 30)
+        assert 1 <= max(counted) < 6

@@ -7,6 +7,7 @@ use executor::Class;
 use mvcc::ReadError;
 
 use crate::request::{Request, region_view};
+use crate::types::memory_quota::COUNTED_MIN;
 use crate::types::response::Outcome;
 use crate::types::stage::Stage;
 use engine::{RegionView, Tier};
@@ -50,7 +51,8 @@ impl Request {
             if !matches!(cached, Err(ReadError::NotCached)) {
                 break cached;
             }
-            needed = engine::rocks::refused_bytes();
+            // With more keys, one value says little about the size of the result.
+            needed = if keys == 1 { engine::rocks::refused_bytes() } else { 0 };
             self.record_cache_miss();
             let Some(block) = missed.filter(|_| loads_left > 0) else { break cached };
             loads_left -= 1;
@@ -88,10 +90,15 @@ impl Request {
                 self.tracker.record_wait(Stage::CacheMiss, since);
             }
             // A repeated read of the same snapshot has the same size, which is already reserved.
-            if needed > 0 || self.service.response_quota.can_grow(&self.reservation, bytes(&found)) {
+            let (quota, size) = (&self.service.response_quota, bytes(&found));
+            if needed > 0 || quota.can_grow(&self.reservation, size) {
+                // A large result waits for the pool again, to be encoded. Other reads must see it meanwhile.
+                if size >= COUNTED_MIN {
+                    quota.reserve(&mut self.reservation, self.tracker.bytes + size as u64);
+                }
                 return Ok(found);
             }
-            needed = bytes(&found);
+            needed = size;
         }
     }
 

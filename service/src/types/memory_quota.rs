@@ -18,7 +18,7 @@ use bytes::Bytes;
 use shard::RegionError;
 
 /// Smaller messages are not counted. Their number is bounded, and most are short-lived.
-const COUNTED_MIN: usize = 4 << 10;
+pub(crate) const COUNTED_MIN: usize = 4 << 10;
 /// How long a read waits for the response quota.
 const RESPONSE_WAIT: Duration = Duration::from_secs(5);
 /// How long a request waits for the request quota.
