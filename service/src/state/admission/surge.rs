@@ -32,12 +32,18 @@ struct Sample {
     /// The totals of the requests' times in the queue, and of their whole waits.
     queued: u64,
     waited: u64,
+    /// The total of the times from `start` until each request left the queue.
+    offsets: u64,
     has_finished_any: bool,
 }
 
 impl Sample {
     fn mean_queued(&self) -> u64 {
         self.queued / self.requests.max(1)
+    }
+
+    fn mean_arrival(&self) -> u64 {
+        (self.start + self.offsets / self.requests.max(1)).saturating_sub(self.mean_queued())
     }
 
     fn mean_wait(&self) -> u64 {
@@ -57,8 +63,10 @@ pub(super) struct Growing {
 impl Surge {
     /// Records a request. If it ends a sample, returns whether the queue is growing.
     pub(super) fn observe(&mut self, now: Instant, queued: u64, backlog: u64) -> Option<Growing> {
-        let growing = if now.0.saturating_sub(self.current.start) >= SAMPLE { self.end_sample(now.0) } else { None };
+        let growing =
+            if now.0.saturating_sub(self.current.start) >= SAMPLE { self.end_sample(now.0, queued) } else { None };
         self.current.requests += 1;
+        self.current.offsets += now.0.saturating_sub(self.current.start);
         self.current.queued = self.current.queued.saturating_add(queued);
         self.current.waited = self.current.waited.saturating_add(queued).saturating_add(backlog);
         growing
@@ -69,7 +77,8 @@ impl Surge {
         self.current.has_finished_any = true;
     }
 
-    fn end_sample(&mut self, now: u64) -> Option<Growing> {
+    /// `queued` is that of the first request of the next sample.
+    fn end_sample(&mut self, now: u64, queued: u64) -> Option<Growing> {
         let last = std::mem::replace(&mut self.current, Sample { start: now, ..Sample::default() });
         if now - last.start >= GAP {
             if self.ended.back().is_some_and(|before| before.requests >= BUSY_REQUESTS) {
@@ -82,7 +91,9 @@ impl Surge {
         let first = if self.ended.len() == SAMPLES { self.ended.pop_front()? } else { return None };
         let (span, wait) = (last.start - first.start, last.mean_wait());
         let grows = wait >= first.mean_wait() + span / 8 && self.ended.iter().all(|sample| sample.mean_wait() <= wait);
-        let has_arrivals = last.mean_queued() < first.mean_queued() + span / 8 * 7;
+        // Compared with the requests before it, a single burst also looks like new arrivals.
+        let is_newer = now.saturating_sub(queued) >= last.mean_arrival() + SAMPLE / 16;
+        let has_arrivals = is_newer && last.mean_queued() < first.mean_queued() + span / 8 * 7;
         let advances = |sample: &Sample| sample.has_finished_any || sample.waited == sample.queued;
         let (has_progress, is_steady) = (self.ended.iter().skip(1).any(advances), self.ended.iter().all(advances));
         let is_surge = grows && has_arrivals && has_progress && now >= self.recovers_until;
@@ -111,5 +122,12 @@ mod tests {
         let mut stalled = Surge::default();
         assert!(!detects(&mut stalled, 0, |_| (0, 0)));
         assert!(!detects(&mut stalled, 1100, overload), "the sockets deliver the backlog of a stall");
+    }
+
+    #[test]
+    fn a_burst_after_light_load_is_no_surge() {
+        let mut surge = Surge::default();
+        assert!(!detects(&mut surge, 0, |_| (0, 0)));
+        assert!(!detects(&mut surge, 500, |time| (time, 0)));
     }
 }
