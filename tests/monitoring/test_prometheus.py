@@ -14,6 +14,7 @@ from client.patience import wait_for
 from client.process import ROOT, binary, dev
 from tools import CLUSTER, MONITORING, Prometheus, create_certificates, prometheus, run, succeed
 
+RULE_TESTS = sorted(Path(__file__).parent.glob("*_test.yml"))
 LINT_EXCEPTIONS = {
     # The values are integers, so these are in nanoseconds rather than in the base unit.
     r"(basalt|pd)_core_(busy_nanoseconds_total|stall_nanoseconds_max) use base unit",
@@ -85,13 +86,14 @@ def test_the_configuration_and_the_rules_are_valid(folder, server):
 
 
 def test_the_rules_pass_their_unit_tests():
-    succeed("promtool", "test", "rules", Path(__file__).with_name("alerts_test.yml"))
+    succeed("promtool", "test", "rules", *RULE_TESTS)
 
 
 def test_every_alert_is_tested_and_documented(server):
     alerts = sorted(rule["name"] for rule in server.rules())
-    for path in [Path(__file__).with_name("alerts_test.yml"), ROOT / "docs" / "monitoring.md"]:
-        assert sorted(set(re.findall(r"\bBasalt[A-Z]\w+", path.read_text()))) == alerts, path
+    for paths in [RULE_TESTS, [ROOT / "docs" / "monitoring.md"]]:
+        text = "".join(path.read_text() for path in paths)
+        assert sorted(set(re.findall(r"\bBasalt[A-Z]\w+", text))) == alerts, paths
 
 
 def test_every_target_is_scraped_over_http2(server):
