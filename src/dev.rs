@@ -46,7 +46,7 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
         let mut children = Vec::new();
         let result = match start(&args, &config, &mut children).await {
             Ok(ready) => {
-                // Install the handlers first: whoever reads the line may send a signal at once.
+                // Install the signal handlers first: the parent process may send SIGTERM right after this output.
                 drop(executor::shutdown_signal());
                 println!("{ready}");
                 print_hints(&ready, &config);
