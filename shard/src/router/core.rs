@@ -21,7 +21,7 @@ use crate::router::outbox::Outbox;
 use crate::state::{Latches, PeerInput, Shard};
 use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
 
-/// Maximum messages that a core handles before it yields to other tasks.
+/// Maximum messages that a core takes from its mailbox at once.
 const MESSAGES_PER_PASS: usize = 256;
 /// How long a core handles messages before it lets other tasks run.
 const RUN_TIME_MAX: Duration = Duration::from_millis(1);
