@@ -10,14 +10,13 @@ mod put;
 mod start;
 pub(crate) mod stream;
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use proto::shallow;
 
 /// Maximum size of a group's requests, small enough for one Raft entry.
 const BYTES_MAX: usize = 64 << 10;
-/// How many of the latest groups a request is compared with. Each request may have its own context, and
-/// comparing with all groups would take quadratic time.
-const LOOKBACK_GROUPS: usize = 8;
 
 /// Requests of one command type with identical contexts.
 pub(crate) struct RequestGroup<T> {
@@ -62,18 +61,22 @@ pub(super) fn group_by_context<T>(
 /// future and copies the value once.
 pub(super) fn group_gets<T>(requests: Vec<T>, body: impl Fn(&T) -> Option<&Bytes>) -> (Vec<RequestGroup<T>>, Vec<T>) {
     let (mut groups, mut singles, len) = (Vec::<RequestGroup<T>>::new(), Vec::new(), requests.len());
+    // The latest group of each context. The very last group is not listed, so a single context needs no map.
+    let mut earlier = BTreeMap::<Bytes, usize>::new();
     for request in requests {
         let Some((body, context)) = body(&request).and_then(|body| Some((body, context_of(body)?))) else {
             singles.push(request);
             continue;
         };
         let bytes = body.len();
-        let has_space = |group: &&mut RequestGroup<T>| group.context == context && group.bytes + bytes <= BYTES_MAX;
-        if let Some(group) = groups.iter_mut().rev().take(LOOKBACK_GROUPS).find(has_space) {
+        let last = groups.len().checked_sub(1);
+        let found = last.filter(|last| groups[*last].context == context).or_else(|| earlier.get(context).copied());
+        if let Some(group) = found.map(|index| &mut groups[index]).filter(|group| group.bytes + bytes <= BYTES_MAX) {
             group.requests.push(request);
             group.bytes += bytes;
             continue;
         }
+        earlier.extend(last.map(|last| (groups[last].context.clone(), last)));
         let context = body.slice_ref(context);
         // Often all requests join the first group.
         let mut requests = Vec::with_capacity(if groups.is_empty() { len } else { 4 });
@@ -124,10 +127,9 @@ mod tests {
     }
 
     #[test]
-    fn only_recent_groups_are_searched() {
-        let regions = LOOKBACK_GROUPS as u64 + 1;
-        let requests = (0..2 * regions).map(|number| put(number % regions, "k", 1)).collect();
-        let (groups, singles) = group_by_context(requests, |body| Some(body));
-        assert_eq!((groups.len(), singles.len() as u64), (0, 2 * regions), "each match is beyond the lookback");
+    fn interleaved_requests_of_many_regions_are_grouped() {
+        let requests = (0..128).map(|number| put(number % 32, "k", 1)).collect();
+        let (groups, _) = group_by_context(requests, |body| Some(body));
+        assert_eq!(groups.iter().map(|group| group.requests.len()).collect::<Vec<_>>(), [4; 32]);
     }
 }
