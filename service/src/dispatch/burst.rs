@@ -42,3 +42,21 @@ impl Burst {
         executor::spawn_local(Class::Foreground, async move { start(&owner, executor::now()) });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+
+    #[test]
+    fn a_request_after_the_time_limit_starts_in_its_own_task() {
+        executor::run_one(executor::IoChoice::Epoll, async || {
+            let (burst, started) = (Burst::new(executor::now()), Rc::new(executor::Notify::new()));
+            executor::sleep(RUN_TIME_MAX).await;
+            burst.start(&started, |started, _| started.notify());
+            assert_eq!(Rc::strong_count(&started), 2, "a task holds the request");
+            executor::timeout(Duration::from_secs(60), started.notified()).await.expect("the task runs");
+        });
+    }
+}
