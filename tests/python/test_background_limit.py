@@ -21,17 +21,17 @@ def set_background(cluster, **settings):
         modify(groups.PutResourceGroupRequest(group=group).SerializeToString(), timeout=30)
 
 
+def is_background(client):
+    before = client.store.metric("basalt_service_background_total")
+    client.ask(scan(b"k", b"l", 20, limit=1))
+    return client.store.metric("basalt_service_background_total") > before
+
+
 def test_background_scans_keep_to_their_limit(start):
     with start("background", cores=1, config=CONFIG) as cluster:
         client = cluster.client(b"k")
         committed(client, 10, 15, {b"k%06d" % number: b"v" for number in range(20_000)})
         ddl, stats = (client.using(request_source=f"internal_{task}") for task in ["ddl", "stats"])
-
-        def is_background(sender):
-            before = client.store.metric("basalt_service_background_total")
-            sender.ask(scan(b"k", b"l", 20, limit=1))
-            return client.store.metric("basalt_service_background_total") > before
-
         set_background(cluster, job_types=["ddl"], utilization_limit=1)
         wait_for("the setting", lambda: is_background(ddl))
         assert not is_background(stats)
@@ -42,6 +42,18 @@ def test_background_scans_keep_to_their_limit(start):
         assert time.monotonic() - started >= 0.45
         set_background(cluster)
         wait_for("the end of the setting", lambda: not is_background(ddl))
+
+
+def test_a_background_task_pays_for_its_writes_with_its_next_read(start):
+    with start("background-writes", cores=1, config=CONFIG) as cluster:
+        ddl = cluster.client(b"k").using(request_source="internal_ddl")
+        set_background(cluster, job_types=["ddl"], utilization_limit=1)
+        wait_for("the setting", lambda: is_background(ddl))
+        committed(ddl, 30, 35, {b"k%06d" % number: b"v" for number in range(40_000)})
+        started = time.monotonic()
+        assert not ddl.ask(scan(b"x", b"y", 40)).pairs
+        # Even at 125 ns a key, the commit takes this long at 1% of a CPU.
+        assert time.monotonic() - started >= 0.5
 
 
 def test_a_background_import_waits_until_the_limit_is_lifted(start):

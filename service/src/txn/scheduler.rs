@@ -114,10 +114,14 @@ impl Request {
             self.check_txn_api(&job.context)?;
         }
         self.region.set(Some(RegionId(job.context.region_id)));
+        let limit = self.service.background_limit(&job.context);
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let (result, busy) = with_busy_time(std::pin::pin!(inner.run(job, work))).await;
             inner.tracker.offloaded += busy;
+            if let Some(limit) = limit {
+                limit.charge_write(executor::now(), inner.tracker.offloaded);
+            }
             (result, inner.tracker)
         })
         .await;

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use base::Instant;
 
+/// Writes are not charged while reads already wait for this long. They never wait, so their debt has no other bound.
+const WRITE_DEBT_MAX: Duration = Duration::from_secs(5);
+
 /// The limit that all cores of a node share.
 #[derive(Default)]
 pub struct BackgroundLimit {
@@ -50,6 +53,14 @@ impl BackgroundLimit {
         }
     }
 
+    /// Records a transactional write. Its task pays with its next read: a write that waited would keep its transaction's
+    /// locks for longer, and foreground requests would wait for those.
+    pub fn charge_write(&self, now: Instant, cpu: Duration) {
+        if self.next_start() < now + WRITE_DEBT_MAX {
+            self.charge(now, cpu);
+        }
+    }
+
     /// Returns the earliest start of the next job.
     pub fn next_start(&self) -> Instant {
         self.state().paid_at
@@ -77,5 +88,13 @@ mod tests {
         limit.set(vec!["ddl".into()], 0);
         limit.charge(Instant(1000), Duration::from_secs(1));
         assert_eq!(limit.next_start(), Instant(0));
+    }
+
+    #[test]
+    fn writes_delay_reads_for_a_bounded_time() {
+        let limit = BackgroundLimit::default();
+        limit.set(vec!["ddl".into()], 1);
+        (0..1000).for_each(|_| limit.charge_write(Instant(0), Duration::from_millis(1)));
+        assert_eq!(limit.next_start(), Instant(0) + WRITE_DEBT_MAX);
     }
 }
