@@ -176,6 +176,13 @@ def test_a_follower_that_reads_the_newest_meets_the_lock_of_a_primary(cluster, p
         assert peer.ask(get(key, MAX)) == kv.GetResponse(error=locked(lock_info(key, 10)))
 
 
+def test_a_follower_leaves_a_large_rc_check_ts_read_to_its_leader(cluster, place, key):
+    keys = [key + b"%d" % number for number in range(8193)]
+    for peer in beside(cluster, place, replica_read=True, isolation_level=kv.RCCheckTS):
+        assert peer.ask(batch_get(keys[1:], 20)) == kv.BatchGetResponse()
+        assert region_error(peer.ask(batch_get(keys, 20)), "not_leader").not_leader.leader == place.leader
+
+
 def test_a_commit_lies_above_what_followers_have_read(cluster, place, client, key):
     start, *reads = (cluster.timestamps(1) for _ in range(3))
     for read, peer in zip(reads, beside(cluster, place, replica_read=True)):

@@ -66,6 +66,10 @@ impl ConcurrencyManager {
         self.locks.borrow_mut().update_max_ts(ts);
     }
 
+    pub(crate) fn with_locks<T>(&self, read: impl FnOnce(&MemoryLocks) -> T) -> T {
+        read(&self.locks.borrow())
+    }
+
     /// Fails if a memory lock blocks a read of `key`.
     pub(crate) fn check(&self, key: &Bytes, options: &ReadOptions) -> Result<(), TxnError> {
         self.locks.borrow().check(key, options)

@@ -37,7 +37,7 @@ impl Request {
         let ranges = || {
             let range =
                 |range: &cop::KeyRange| kv::KeyRange { start_key: range.start.clone(), end_key: range.end.clone() };
-            super::replica_read::ranges_to_check(message.ranges.iter().map(range), options.isolation)
+            super::replica_read::ranges_to_check(message.ranges.iter().map(range))
         };
         let read = if message.tp == coprocessor::CHECKSUM && !context.stale_read && !context.replica_read {
             self.checksum_snapshot(context, options.ts).await?

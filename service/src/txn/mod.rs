@@ -178,9 +178,9 @@ fn encode_all<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
 }
 
 /// Returns ranges that cover the user keys.
-fn ranges_of(keys: &[Bytes], options: &ReadOptions) -> Vec<kv::KeyRange> {
+fn ranges_of(keys: &[Bytes]) -> Vec<kv::KeyRange> {
     let range = |key: &Bytes| kv::KeyRange { start_key: key.clone(), end_key: [&key[..], &[0]].concat().into() };
-    replica_read::ranges_to_check(keys.iter().map(range), options.isolation)
+    replica_read::ranges_to_check(keys.iter().map(range))
 }
 
 /// Returns whether any node could accept a change's key. A rollback record on a longer key would protect nothing.

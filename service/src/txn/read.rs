@@ -26,7 +26,7 @@ impl Request {
         let key = message.key;
         self.check_txn(&context, [&key])?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
-        let read = self.snapshot_at(&context, &options, || ranges_of(std::slice::from_ref(&key), &options)).await?;
+        let read = self.snapshot_at(&context, &options, || ranges_of(std::slice::from_ref(&key))).await?;
         self.service.concurrency.check(&key, &options)?;
         let encoded = key::encode(&key);
         self.check_inside(&read, [&encoded])?;
@@ -61,7 +61,7 @@ impl Request {
         let keys = self.pool_dropped(message.keys);
         self.in_slices(&keys, |keys| self.check_txn(&context, keys)).await?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
-        let read = self.snapshot_at(&context, &options, || ranges_of(&keys, &options)).await?;
+        let read = self.snapshot_at(&context, &options, || ranges_of(&keys)).await?;
         let mut lock_checks = self.service.concurrency.check_each(&keys, &options);
         let mut pairs = Vec::with_capacity(keys.len());
         for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use bytes::Bytes;
-use mvcc::txn::{Isolation, ReadOptions, TimeStamp, TxnError, key};
+use mvcc::txn::{Isolation, MemoryLocks, ReadOptions, TimeStamp, TxnError, key};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb;
 use proto::rpc::{CallContext, Status};
@@ -30,16 +30,8 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 const RANGES_MAX: usize = 8192;
 
 /// Returns the ranges in which the leader must look for memory locks.
-pub(super) fn ranges_to_check(
-    ranges: impl ExactSizeIterator<Item = kv::KeyRange>,
-    isolation: Isolation,
-) -> Vec<kv::KeyRange> {
-    // Under `RCCheckTS` even later locks conflict, so a check of the whole region might never pass.
-    if ranges.len() > RANGES_MAX && isolation != Isolation::ReadCommittedCheckTs {
-        vec![kv::KeyRange::default()]
-    } else {
-        ranges.collect()
-    }
+pub(super) fn ranges_to_check(ranges: impl ExactSizeIterator<Item = kv::KeyRange>) -> Vec<kv::KeyRange> {
+    if ranges.len() > RANGES_MAX { vec![kv::KeyRange::default()] } else { ranges.collect() }
 }
 
 impl Request {
@@ -52,6 +44,10 @@ impl Request {
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
+        // Under `RCCheckTS` even later locks conflict, so a check of the whole region might never pass.
+        if options.isolation == Isolation::ReadCommittedCheckTs && ranges == [kv::KeyRange::default()] {
+            return Err(RegionError::NotLeader { region: context.region_id.into(), leader: Some(leader) }.into());
+        }
         let is_injected = |fault| shard.ctx.config.is_injected(fault);
         let skips_read_index =
             is_injected(InjectedBug::ReplicaReadWithoutReadIndex) || is_injected(InjectedBug::TxnReadWithoutReadIndex);
@@ -70,20 +66,24 @@ impl Request {
         if !self.has_bug(&context, InjectedBug::ReadSkipsMaxTsUpdate) {
             service.concurrency.update_max_ts(options.ts);
         }
-        let (ranges, region) = (self.pool_dropped(message.ranges), &read.region);
-        let is_unlocked = self.are_many(ranges.len())
-            && service.concurrency.check_range(&region.start_key, &region.end_key, &options).is_ok();
-        for range in if is_unlocked { &[] } else { &ranges[..] } {
-            let (start, end) = clip_to_region(&read.region, range);
-            match service.concurrency.check_range(&start, &end, &options) {
-                Ok(()) => {}
-                Err(TxnError::KeyIsLocked(info)) => {
-                    return Ok(kv::ReadIndexResponse { locked: Some(*info), ..Default::default() });
-                }
-                Err(error) => return Err(error.into()),
-            }
+        let (ranges, region) = (message.ranges, read.region.clone());
+        let count = ranges.len();
+        let check = move |locks: &MemoryLocks| {
+            let mut clipped = ranges.iter().map(|range| clip_to_region(&region, range));
+            clipped.try_for_each(|(start, end)| locks.check_range(&start, &end, &options))
+        };
+        let checked = if self.are_many(count) {
+            // The copy has the locks as of the read index.
+            let locks = service.concurrency.with_locks(MemoryLocks::clone);
+            self.for_keys(count, move || check(&locks)).await
+        } else {
+            service.concurrency.with_locks(check)
+        };
+        match checked {
+            Ok(()) => Ok(kv::ReadIndexResponse { read_index: read.applied_index, ..Default::default() }),
+            Err(TxnError::KeyIsLocked(info)) => Ok(kv::ReadIndexResponse { locked: Some(*info), ..Default::default() }),
+            Err(error) => Err(error.into()),
         }
-        Ok(kv::ReadIndexResponse { read_index: read.applied_index, ..Default::default() })
     }
 }
 
@@ -154,9 +154,8 @@ mod tests {
     #[test]
     fn very_many_ranges_become_one_without_bounds() {
         let range = kv::KeyRange { start_key: "a".into(), end_key: "b".into() };
-        let checked = |count, isolation| ranges_to_check(std::iter::repeat_n(range.clone(), count), isolation);
-        assert_eq!(checked(RANGES_MAX, Isolation::Snapshot).len(), RANGES_MAX);
-        assert_eq!(checked(RANGES_MAX + 1, Isolation::Snapshot), [kv::KeyRange::default()]);
-        assert_eq!(checked(RANGES_MAX + 1, Isolation::ReadCommittedCheckTs).len(), RANGES_MAX + 1);
+        let checked = |count| ranges_to_check(std::iter::repeat_n(range.clone(), count));
+        assert_eq!(checked(RANGES_MAX).len(), RANGES_MAX);
+        assert_eq!(checked(RANGES_MAX + 1), [kv::KeyRange::default()]);
     }
 }
