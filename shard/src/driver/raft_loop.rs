@@ -138,6 +138,7 @@ impl RaftLoop {
     /// Waits for inputs. If none arrive in time, seals the log, so that recovery can tell corruption from a torn tail.
     async fn wait(&mut self) -> Result<Vec<Input>, ShardFailure> {
         loop {
+            self.log.yield_before_copy(self.shard.inbox.turn_bytes()).await;
             let (held_until, inbox) = (self.writes_held_until(), &self.shard.inbox);
             let inputs = if held_until.is_some() { inbox.take_turn_without_writes() } else { inbox.take_turn() };
             if !inputs.is_empty() {

@@ -12,6 +12,7 @@ use engine::EncodedBatch;
 use executor::{Class, Task};
 use raftlog::{LogError, RaftLog, Record};
 
+use crate::raft::prefault::prefault;
 use crate::state::{Input, Shard, WRITE_PAUSE_MAX};
 use crate::types::{DiskUsage, InjectedBug, ReadyBatch, ShardFailure, add, log_failed};
 
@@ -104,10 +105,11 @@ impl LogWriter {
         self.sync().await
     }
 
-    /// Entries are copied into a record, into the log's buffer and into blocks. Lets requests run between large copies.
+    /// Entries are copied into a record, into the log's buffer and into blocks. Lets requests run before a large copy,
+    /// and between its page faults.
     pub(crate) async fn yield_before_copy(&self, bytes: usize) {
         if bytes > self.shard.ctx.config.entry_cut_bytes * 4 {
-            executor::yield_now().await;
+            prefault(bytes).await;
         }
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod flush;
 pub(crate) mod hibernation;
 pub(crate) mod log_stall;
 pub(crate) mod log_writer;
+mod prefault;
 pub(crate) mod step;
 pub(crate) mod transfer_leader;
 

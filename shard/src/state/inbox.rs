@@ -101,6 +101,17 @@ impl Inbox {
         self.bytes.get()
     }
 
+    /// Returns the bytes of the proposals that the next turn may take.
+    pub(crate) fn turn_bytes(&self) -> usize {
+        if self.bytes() <= PROPOSAL_BYTES_PER_TURN {
+            return self.bytes();
+        }
+        self.queue.borrow().iter().take(INPUTS_PER_TURN).fold(0, |bytes, input| match input {
+            Input::Propose { body, .. } if bytes < PROPOSAL_BYTES_PER_TURN => bytes + body.len(),
+            _ => bytes,
+        })
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.queue.borrow().is_empty()
     }
