@@ -117,10 +117,11 @@ impl Request {
         let limit = self.service.background_limit(&job.context);
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
+            let charged = inner.tracker.offloaded;
             let (result, busy) = with_busy_time(std::pin::pin!(inner.run(job, work))).await;
             inner.tracker.offloaded += busy;
             if let Some(limit) = limit {
-                limit.charge_write(executor::now(), inner.tracker.offloaded);
+                limit.charge_write(executor::now(), inner.tracker.offloaded - charged);
             }
             (result, inner.tracker)
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::Instant;
 
-/// Writes are not charged while reads already wait for this long. They never wait, so their debt has no other bound.
+/// Writes delay reads by at most this long. They never wait, so their debt has no other bound.
 const WRITE_DEBT_MAX: Duration = Duration::from_secs(5);
 
 /// The limit that all cores of a node share.
@@ -24,6 +24,13 @@ struct State {
     percent: u64,
     /// When the limit has caught up with the CPU time used so far.
     paid_at: Instant,
+}
+
+impl State {
+    fn paid_after(&self, started: Instant, cpu: Duration) -> Instant {
+        let time = (cpu * 100).checked_div(u32::try_from(self.percent).unwrap_or(u32::MAX));
+        time.map_or(self.paid_at, |time| self.paid_at.max(started) + time)
+    }
 }
 
 impl BackgroundLimit {
@@ -48,17 +55,14 @@ impl BackgroundLimit {
     /// Records a job that has `started` then, and has used `cpu`.
     pub fn charge(&self, started: Instant, cpu: Duration) {
         let mut state = self.state();
-        if let Some(time) = (cpu * 100).checked_div(u32::try_from(state.percent).unwrap_or(u32::MAX)) {
-            state.paid_at = state.paid_at.max(started) + time;
-        }
+        state.paid_at = state.paid_after(started, cpu);
     }
 
     /// Records a transactional write. Its task pays with its next read: a write that waited would keep its transaction's
     /// locks for longer, and foreground requests would wait for those.
     pub fn charge_write(&self, now: Instant, cpu: Duration) {
-        if self.next_start() < now + WRITE_DEBT_MAX {
-            self.charge(now, cpu);
-        }
+        let mut state = self.state();
+        state.paid_at = state.paid_at.max(state.paid_after(now, cpu).min(now + WRITE_DEBT_MAX));
     }
 
     /// Returns the earliest start of the next job.
@@ -94,7 +98,7 @@ mod tests {
     fn writes_delay_reads_for_a_bounded_time() {
         let limit = BackgroundLimit::default();
         limit.set(vec!["ddl".into()], 1);
-        (0..1000).for_each(|_| limit.charge_write(Instant(0), Duration::from_millis(1)));
+        (0..1000).for_each(|_| limit.charge_write(Instant(0), Duration::from_millis(7)));
         assert_eq!(limit.next_start(), Instant(0) + WRITE_DEBT_MAX);
     }
 }
