@@ -176,11 +176,14 @@ def test_a_follower_that_reads_the_newest_meets_the_lock_of_a_primary(cluster, p
         assert peer.ask(get(key, MAX)) == kv.GetResponse(error=locked(lock_info(key, 10)))
 
 
-def test_a_follower_leaves_a_large_rc_check_ts_read_to_its_leader(cluster, place, key):
+@pytest.mark.parametrize("kind", ["replica_read", "stale_read"])
+def test_a_follower_leaves_a_large_rc_check_ts_read_to_its_leader(cluster, place, key, kind):
     keys = [key + b"%d" % number for number in range(8193)]
-    for peer in beside(cluster, place, replica_read=True, isolation_level=kv.RCCheckTS):
-        assert peer.ask(batch_get(keys[1:], 20)) == kv.BatchGetResponse()
-        assert region_error(peer.ask(batch_get(keys, 20)), "not_leader").not_leader.leader == place.leader
+    for peer in beside(cluster, place, isolation_level=kv.RCCheckTS, **{kind: True}):
+        assert peer.ask(batch_get(keys[1:], cluster.timestamps(1))) == kv.BatchGetResponse()
+        # A follower serves a stale read by itself if its safe timestamp has just passed it.
+        answers = [peer.ask(batch_get(keys, cluster.timestamps(1))) for _ in range(5)]
+        assert place.leader in [answer.region_error.not_leader.leader for answer in answers]
 
 
 def test_a_commit_lies_above_what_followers_have_read(cluster, place, client, key):

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use base::StoreId;
 use bytes::Bytes;
-use mvcc::txn::{Isolation, MemoryLocks, ReadOptions, TimeStamp, TxnError, key};
+use mvcc::txn::{MemoryLocks, ReadOptions, TimeStamp, TxnError, key};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb;
 use proto::rpc::{CallContext, Status};
@@ -44,10 +44,6 @@ impl Request {
     ) -> Outcome<Option<RegionRead>> {
         let shard = self.shard(context)?;
         let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
-        // Under `RCCheckTS` even later locks conflict, so a check of the whole region might never pass.
-        if options.isolation == Isolation::ReadCommittedCheckTs && ranges == [kv::KeyRange::default()] {
-            return Err(RegionError::NotLeader { region: context.region_id.into(), leader: Some(leader) }.into());
-        }
         let is_injected = |fault| shard.ctx.config.is_injected(fault);
         let skips_read_index =
             is_injected(InjectedBug::ReplicaReadWithoutReadIndex) || is_injected(InjectedBug::TxnReadWithoutReadIndex);
@@ -103,6 +99,10 @@ pub(crate) async fn request_read_index(
     ts: TimeStamp,
     ranges: Vec<kv::KeyRange>,
 ) -> Outcome<u64> {
+    // Under `RCCheckTS` even later locks conflict, so a check of the whole region might never pass.
+    if context.isolation_level() == kv::IsolationLevel::RcCheckTs && ranges == [kv::KeyRange::default()] {
+        return Err(RegionError::NotLeader { region: context.region_id.into(), leader: Some(leader) }.into());
+    }
     let leader_context = Context { peer: Some(leader), replica_read: true, stale_read: false, ..context.clone() };
     let request = kv::ReadIndexRequest { context: Some(leader_context), start_ts: ts.0, ranges };
     let store = StoreId(leader.store_id);
