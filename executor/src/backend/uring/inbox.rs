@@ -5,19 +5,22 @@
 //! sleeping core is notified. Another core sends it a message from ring to ring if the kernel supports that, and any
 //! other thread writes to an eventfd.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use crossbeam_queue::SegQueue;
 use io_uring::opcode;
+use io_uring::squeue::Flags;
 use io_uring::types::Fd;
 
 use super::ring::{Completion, Handler, IGNORED, Ring};
+use crate::system::clock::Stopwatch;
 use crate::system::ring_setup::RingMode;
 use crate::types::metrics::add;
 
@@ -47,10 +50,7 @@ impl Inbox {
     fn notify(self: &Arc<Inbox>) {
         let own = Ring::try_current().filter(|own| own.mode() == RingMode::Full && !own.is_closing());
         let (Some(own), Some(target)) = (own, &self.ring) else { return self.signal_eventfd() };
-        let entry = opcode::MsgRingData::new(Fd(target.as_raw_fd()), 0, IGNORED, None).build();
-        // SAFETY: the handler keeps the inbox, and with it the descriptor, alive. The operation uses no buffer.
-        unsafe { own.start(Rc::new(RingMessage(Arc::clone(self))), 0, entry) };
-        own.set_urgent();
+        own.notifier().notify(&own, self, target.as_raw_fd());
     }
 
     fn signal_eventfd(&self) {
@@ -58,18 +58,41 @@ impl Inbox {
     }
 }
 
-/// A notification in flight from this core's ring to the inbox's ring.
-struct RingMessage(Arc<Inbox>);
+/// The `user_data` of a notification. Only its failure posts a completion, so that the sender can sleep on.
+pub(super) const NOTIFICATION: u64 = IGNORED - 1;
+/// How long a notification waits for those of further tasks, to share their system call.
+const DELAY_NANOS: u64 = 50_000;
 
-impl Handler for RingMessage {
-    fn complete(self: Rc<Self>, _ring: &Ring, completion: Completion) {
-        if completion.result < 0 {
-            self.0.signal_eventfd();
-        }
+/// Sends notifications from one ring to others.
+#[derive(Default)]
+pub(super) struct Notifier {
+    /// The recipients so far, which keeps the descriptors of their rings open.
+    recipients: RefCell<BTreeMap<RawFd, Arc<Inbox>>>,
+    /// Runs from the first notification that is not submitted.
+    oldest: Cell<Option<Stopwatch>>,
+}
+
+impl Notifier {
+    fn notify(&self, own: &Ring, inbox: &Arc<Inbox>, target: RawFd) {
+        self.recipients.borrow_mut().entry(target).or_insert_with(|| Arc::clone(inbox));
+        let entry = opcode::MsgRingData::new(Fd(target), 0, IGNORED, None).build();
+        // SAFETY: the ring owns this notifier, and with it the descriptor. The operation uses no buffer.
+        unsafe { own.start_untracked(entry.user_data(NOTIFICATION).flags(Flags::SKIP_SUCCESS)) };
+        self.oldest.update(|oldest| oldest.or_else(|| Some(Stopwatch::start())));
     }
 
-    fn runs_to_completion(&self) -> bool {
-        true
+    /// Returns whether a notification should be submitted before the next task runs.
+    pub(super) fn is_due(&self) -> bool {
+        self.oldest.get().is_some_and(|oldest| oldest.nanos() >= DELAY_NANOS)
+    }
+
+    pub(super) fn on_submit(&self) {
+        self.oldest.set(None);
+    }
+
+    /// Wakes every core that a failed notification may have been meant for.
+    pub(super) fn on_failure(&self) {
+        self.recipients.borrow().values().for_each(|inbox| inbox.signal_eventfd());
     }
 }
 
@@ -138,5 +161,22 @@ impl Handler for InboxReader {
             assert!(completion.result > 0 || completion.is_retryable(), "failed to read the eventfd: {completion:?}");
             self.start(ring);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{on_rings, until};
+    use super::*;
+
+    #[test]
+    fn a_failed_notification_is_repeated_through_the_eventfd() {
+        on_rings(|ring| async move {
+            let reader = InboxReader::new(&ring).expect("an eventfd");
+            reader.start(&ring);
+            let not_a_ring = reader.inbox.eventfd.as_raw_fd();
+            ring.notifier().notify(&ring, &reader.inbox, not_a_ring);
+            until(|| reader.counter.get() == 1).await;
+        });
     }
 }

@@ -129,7 +129,7 @@ impl EventLoop {
     fn run_turn(&self) {
         let budget = Budget::default();
         while self.scheduler.run_next(&budget) {
-            // Submit a log write or a wake-up of another core now, so that it proceeds while the remaining tasks run.
+            // Submit a log write or overdue wake-ups of other cores now, so that they proceed while the remaining tasks run.
             if self.ring.has_urgent() && self.scheduler.has_runnable() {
                 self.ring.submit();
             }

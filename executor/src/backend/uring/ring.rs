@@ -13,6 +13,7 @@ use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
 use slab::Slab;
 
 use super::buffers::ProvidedBuffers;
+use super::inbox::{NOTIFICATION, Notifier};
 use crate::system::affinity::CpuSet;
 use crate::system::ring_setup::{self, RingMode};
 use crate::types::CoreMetrics;
@@ -100,6 +101,7 @@ pub(super) struct Ring {
     deferred: RefCell<VecDeque<Rc<dyn Handler>>>,
     /// Whether a queued operation should be submitted before the next task runs.
     is_urgent: Cell<bool>,
+    notifier: Notifier,
     is_closing: Cell<bool>,
     metrics: Rc<CoreMetrics>,
 }
@@ -130,6 +132,7 @@ impl Ring {
             queued: RefCell::default(),
             deferred: RefCell::default(),
             is_urgent: Cell::new(false),
+            notifier: Notifier::default(),
             is_closing: Cell::new(false),
             metrics,
         }))
@@ -153,6 +156,10 @@ impl Ring {
 
     pub(super) fn buffers(&self) -> Option<&ProvidedBuffers> {
         self.buffers.as_ref()
+    }
+
+    pub(super) fn notifier(&self) -> &Notifier {
+        &self.notifier
     }
 
     pub(super) fn metrics(&self) -> &CoreMetrics {
@@ -191,6 +198,14 @@ impl Ring {
         self.enqueue(handler, tag, entry, true)
     }
 
+    /// Queues an operation without a handler.
+    ///
+    /// # Safety
+    /// What `entry` refers to must live as long as the ring.
+    pub(super) unsafe fn start_untracked(&self, entry: squeue::Entry) {
+        self.queued.borrow_mut().push_back(Queued { entry, is_inline: false });
+    }
+
     fn enqueue(&self, handler: Rc<dyn Handler>, tag: u8, entry: squeue::Entry, is_inline: bool) -> OpId {
         let mut ops = self.ops.borrow_mut();
         let slot = ops.vacant_entry();
@@ -221,7 +236,7 @@ impl Ring {
     }
 
     pub(super) fn has_urgent(&self) -> bool {
-        self.is_urgent.get()
+        self.is_urgent.get() || self.notifier.is_due()
     }
 
     pub(super) fn has_unsubmitted(&self) -> bool {
@@ -255,6 +270,7 @@ impl Ring {
 
     fn enter(&self, wait: bool) {
         self.is_urgent.set(false);
+        self.notifier.on_submit();
         let mut uring = self.uring.borrow_mut();
         loop {
             let inline = self.fill_submission_queue(&mut uring);
@@ -311,8 +327,10 @@ impl Ring {
         let available = self.uring.borrow_mut().completion().len();
         for _ in 0..available {
             let entry = self.uring.borrow_mut().completion().next().expect("counted above");
-            if entry.user_data() != IGNORED {
-                self.dispatch(&entry);
+            match entry.user_data() {
+                IGNORED => {}
+                NOTIFICATION => self.notifier.on_failure(),
+                _ => self.dispatch(&entry),
             }
         }
     }
@@ -345,6 +363,8 @@ impl Ring {
             self.submit_and_wait();
             self.reap();
         }
+        // A notification that is still in flight may end with this ring.
+        self.notifier.on_failure();
         self.flush();
     }
 

@@ -21,7 +21,7 @@ use crate::types::{AlignedBuf, FillRate, IoChoice, LogSync};
 const TINY: RingSizes = RingSizes { submissions: 2, completions: 2, buffers: 2, buffer_bytes: 512 };
 
 /// Runs `test` on a tiny ring of each mode that the kernel allows.
-fn on_rings<F: Future<Output = ()> + 'static>(test: impl Fn(Rc<Ring>) -> F + Copy + 'static) {
+pub(super) fn on_rings<F: Future<Output = ()> + 'static>(test: impl Fn(Rc<Ring>) -> F + Copy + 'static) {
     let modes = match probe::select(IoChoice::Uring).map(|selected| selected.mode) {
         Ok(RingMode::Full) => &[RingMode::Full, RingMode::Basic][..],
         Ok(RingMode::Basic) => &[RingMode::Basic],
@@ -77,7 +77,7 @@ async fn sleep(millis: u64) {
     Timer::at(monotonic_nanos() + millis * 1_000_000).await;
 }
 
-async fn until(condition: impl Fn() -> bool) {
+pub(super) async fn until(condition: impl Fn() -> bool) {
     for _ in 0..60_000 {
         if condition() {
             return;
