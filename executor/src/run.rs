@@ -176,7 +176,7 @@ impl Node {
     /// Plans the CPUs and starts the blocking pool. If `fatal`, a panic on a pool thread aborts the process.
     fn start(config: &CoresConfig, fatal: bool) -> Result<Node, StartError> {
         clock::prepare();
-        let plan = affinity::CpuPlan::new(&affinity::CpuSet::allowed(), config.cores, config.pin);
+        let plan = affinity::CpuPlan::new(&affinity::CpuSet::allowed().by_preference(), config.cores, config.pin);
         let count = config.pool_threads.unwrap_or_else(|| default_pool_threads(config.cores));
         let pool = Pool::start(count, config.cores, &config.name, &plan.pool, fatal).map_err(StartError::Thread)?;
         let seed = if config.seed == 0 { entropy() } else { config.seed };

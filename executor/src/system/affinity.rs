@@ -2,6 +2,8 @@
 
 use std::io;
 
+use crate::system::topology;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CpuSet(Vec<usize>);
 
@@ -21,7 +23,11 @@ impl CpuSet {
         CpuSet((0..libc::CPU_SETSIZE as usize).filter(|cpu| unsafe { libc::CPU_ISSET(*cpu, &set) }).collect())
     }
 
-    /// Returns the CPUs in ascending order.
+    /// Puts the CPUs that suit cores best first.
+    pub(crate) fn by_preference(&self) -> CpuSet {
+        CpuSet(topology::by_preference(topology::CPU_DIRECTORY.as_ref(), &self.0))
+    }
+
     pub(crate) fn cpus(&self) -> &[usize] {
         &self.0
     }

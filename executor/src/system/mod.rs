@@ -14,3 +14,4 @@ pub(crate) mod process;
 pub(crate) mod ring_setup;
 pub(crate) mod signal;
 pub(crate) mod socket;
+pub(crate) mod topology;
