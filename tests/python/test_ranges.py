@@ -90,6 +90,16 @@ def test_a_range_is_destroyed_in_all_regions(cluster, own_region, key, neighbour
     assert cluster.client(neighbour).ask(get(neighbour, 10)) == kv.GetResponse(not_found=True)
 
 
+def test_only_the_shard_of_a_destroyed_range_writes_ssts(start, folder):
+    with start("one-shard", cores=4) as cluster:
+        client = cluster.client(b"k")
+        a, *_ = fill(client, b"k")
+        before = set((folder / "one-shard").rglob("*.sst"))
+        assert is_empty(destroy(client, b"k", b"l"))
+        assert stored(client, a) == EMPTY
+        assert len({file.parent for file in set((folder / "one-shard").rglob("*.sst")) - before}) == 1
+
+
 def test_a_destroyed_range_has_an_end(client, key):
     a, *_ = fill(client, key)
     assert destroy(client, key, b"").error

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::CoreId;
 use bytes::Bytes;
-use engine::data_range;
+use engine::{Tier, data_range};
 use executor::Class;
 use futures_util::future::join_all;
 use mvcc::Cf;
@@ -47,9 +47,12 @@ pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Resul
 
 /// Durably deletes `[start, end)` from this shard. The keys have no `z` prefix.
 ///
-/// Costs an engine flush and a scan of the keys that remain in the range.
+/// Costs an engine flush and a scan of the keys that remain in the range, unless the shard has no part of it.
 async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<(), TaskError> {
     let destruction = shard.peers.plans.start_change(RangeChange::Destruction, start, end);
+    if has_no_part(shard, start, end).await {
+        return Ok(());
+    }
     // The erasure's flush makes this durable, so the regions are measured again even after a crash.
     let forget = shard.call(|reply| StatsInput::Forget { range: Box::new((start.clone(), end.clone())), reply });
     let _ = executor::timeout(RAFT_LOOP_WAIT, forget).await;
@@ -70,6 +73,17 @@ async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<
     }
     shard.notify_watchers();
     Ok(())
+}
+
+/// Returns whether the shard has neither a region nor a key in `[start, end)`. A region's range that looks empty must
+/// still be erased, because its deletions may not be flushed.
+async fn has_no_part(shard: &Shard, start: &Bytes, end: &Bytes) -> bool {
+    let (snapshot, (lower, upper)) = (shard.ctx.engine.snapshot(), data_range(start, end));
+    let is_empty = move |cf| matches!(snapshot.iter(cf, &lower, &upper, Tier::Disk, false).first(), Ok(None));
+    let has_region = || shard.peers.overlaps(None, start, end);
+    !has_region()
+        && executor::blocking(Class::Background, move || Cf::DATA.into_iter().all(is_empty)).await
+        && !has_region()
 }
 
 /// Deletes the range from all shards of this core. Runs on every core.
