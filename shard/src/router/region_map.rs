@@ -215,9 +215,12 @@ impl RegionMap {
         })
     }
 
-    /// Returns the shard with the fewest regions, among those that take part in migrations.
+    /// Returns the shard with the fewest regions and incoming ones, among those that take part in migrations.
     pub fn emptiest(&self) -> Option<ShardId> {
-        let counts = self.region_counts();
+        let mut counts = self.region_counts();
+        for (_, snapshot) in self.snapshots.iter().filter(|(region, _)| !self.regions.contains_key(region)) {
+            *counts.entry(snapshot.shard).or_default() += 1;
+        }
         let eligible = counts.iter().filter(|(shard, _)| self.shards.contains(shard));
         eligible.min_by_key(|(shard, count)| (**count, **shard)).map(|(shard, _)| *shard)
     }
@@ -441,8 +444,8 @@ mod tests {
     }
 
     #[test]
-    fn incoming_snapshots_are_limited() {
-        let (mut map, _) = RegionMap::from_claims([ShardId(0)], Vec::new(), &BTreeMap::new());
+    fn incoming_snapshots_are_spread_and_limited() {
+        let (mut map, _) = RegionMap::from_claims((0..4).map(ShardId), Vec::new(), &BTreeMap::new());
         let region = |id: u64| metapb::Region {
             id,
             start_key: id.to_be_bytes().to_vec().into(),
@@ -450,7 +453,7 @@ mod tests {
             ..Default::default()
         };
         let limit = INCOMING_SNAPSHOTS_MAX as u64;
-        assert!((0..limit).all(|id| map.reserve_snapshot(&region(id), 7).is_ok()));
+        assert!((0..limit).all(|id| map.reserve_snapshot(&region(id), 7) == Ok(ShardId(id as u32 % 4))));
         assert_eq!(map.reserve_snapshot(&region(limit), 7), Err(SnapshotRefusal::TooMany));
         map.release_snapshot(RegionId(0));
         assert_eq!(map.reserve_snapshot(&region(limit), 7), Ok(ShardId(0)));
