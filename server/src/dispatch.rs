@@ -96,7 +96,10 @@ pub(crate) fn start(
 fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvService, message: ShardMessage) {
     match message {
         ShardMessage::Report => report_regions(host, async |shard| shard.region_ids()),
-        ShardMessage::ReportChanged => report_regions(host, shard::status::regions_to_report),
+        ShardMessage::ReportChanged => {
+            let period = node.config.region_heartbeat;
+            report_regions(host, async move |shard| shard::status::regions_to_report(shard, period).await);
+        }
         ShardMessage::ReportRegions { shard, regions } => {
             if let Some(shard) = host.shard(shard) {
                 let reports = regions.into_iter().flat_map(|region| shard::status::report_of(&shard, region));

@@ -1,5 +1,7 @@
 //! Describes a shard for PD, for core 0 and for the status page.
 
+use std::time::Duration;
+
 use base::RegionId;
 use engine::EngineStats;
 use raftlog::HardState;
@@ -11,6 +13,8 @@ use crate::types::{CoreLoad, PeerView, RegionReport, ShardDescription};
 
 /// An unchanged region is reported at least once in this many rounds. That is how PD learns of its down peers.
 const ROUNDS_PER_REPORT: usize = 10;
+/// It is also reported this often, because PD counts a region as leaderless after five minutes without a report.
+const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(240);
 /// Each round reports at least this many unchanged regions, so a small shard reports all of them.
 const UNCHANGED_REPORTS_MIN: usize = 1024;
 
@@ -38,7 +42,8 @@ pub fn report_of(shard: &Shard, region: RegionId) -> Option<RegionReport> {
 }
 
 /// Returns the regions for a periodic report: those that have changed or had traffic, and some of the others in turn.
-pub async fn regions_to_report(shard: &Shard) -> Vec<RegionId> {
+/// `period` is the time between two calls.
+pub async fn regions_to_report(shard: &Shard, period: Duration) -> Vec<RegionId> {
     let mut regions = Vec::new();
     check_peers_in_slices(shard, Check::Report, |region, peer| {
         regions.push(region);
@@ -47,7 +52,8 @@ pub async fn regions_to_report(shard: &Shard) -> Vec<RegionId> {
     })
     .await;
     let (peers, from) = (shard.peers.borrow(), &shard.peers.checks.report_from);
-    let count = peers.len().div_ceil(ROUNDS_PER_REPORT).max(UNCHANGED_REPORTS_MIN).min(peers.len());
+    let rounds = (REPORT_INTERVAL_MAX.div_duration_f64(period) as usize).clamp(1, ROUNDS_PER_REPORT);
+    let count = peers.len().div_ceil(rounds).max(UNCHANGED_REPORTS_MIN).min(peers.len());
     let mut in_turn = peers.range(from.get()..).chain(peers.iter()).map(|(region, _)| *region);
     regions.extend(in_turn.by_ref().take(count));
     from.set(in_turn.next().unwrap_or_default());

@@ -253,7 +253,7 @@ fn periodic_work_skips_hibernating_regions() {
         for _ in 0..2 {
             run_one_hot_region(&shard, 60).await;
             shard.flush().await.expect("flushed");
-            shard::status::regions_to_report(&shard).await;
+            shard::status::regions_to_report(&shard, Duration::from_secs(10)).await;
         }
         let metrics = &shard.ctx.metrics;
         assert_eq!((metrics.awake_peers.get(), metrics.gc_regions_total.get()), (1, REGIONS));
@@ -262,12 +262,18 @@ fn periodic_work_skips_hibernating_regions() {
         for _ in 0..10 {
             run_one_hot_region(&shard, 10).await;
             shard.flush().await.expect("flushed");
-            let regions = shard::status::regions_to_report(&shard).await;
+            let regions = shard::status::regions_to_report(&shard, Duration::from_secs(10)).await;
             assert!(regions.len() as u64 <= REGIONS / 9 && regions.contains(&RegionId(1)), "{}", regions.len());
             reported.extend(regions);
         }
         assert_eq!(reported.len() as u64, REGIONS, "every region is reported in ten rounds");
         let checked = metrics.checked_peers_total.get() - before;
         assert!((1..200).contains(&checked), "{checked} visits to peers");
+
+        reported.clear();
+        for _ in 0..4 {
+            reported.extend(shard::status::regions_to_report(&shard, Duration::from_secs(60)).await);
+        }
+        assert_eq!(reported.len() as u64, REGIONS, "every region is reported before PD counts it as leaderless");
     });
 }
