@@ -97,3 +97,4 @@ pub use types::removed_stores::RemovedStores;
 pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
 pub use types::resources::{NodeResources, StorageGauge};
 pub use types::tombstone::{Merged, Tombstone, Tombstones, merge_tombstones};
+pub use types::version_gate::VersionGate;

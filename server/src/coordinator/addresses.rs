@@ -74,7 +74,7 @@ pub(crate) fn store_address(coordinator: &Coordinator, store: StoreId, lookup: L
 pub(crate) async fn fetch_all(coordinator: &Coordinator) -> Result<(), NodeError> {
     let host = coordinator.host()?;
     let stores = coordinator.pd()?.stores().await.map_err(pd_error)?;
-    host.node.resources.key_limit.observe_stores(&stores);
+    host.node.resources.version_gate.observe_stores(&stores);
     for store in stores {
         if store.state() == metapb::StoreState::Tombstone {
             host.node.resources.removed_stores.insert(StoreId(store.id));

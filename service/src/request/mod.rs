@@ -267,8 +267,8 @@ impl Request {
 
     /// Rejects a key that is too long to be written.
     pub(crate) fn check_key_size(&self, size: usize) -> Outcome<()> {
-        let limit = &self.service.host.node.resources.key_limit;
-        limit.check(size, self.service.key_bytes_max).map_err(CommandError::Request)
+        let gate = &self.service.host.node.resources.version_gate;
+        shard::KeyLimit::check(gate, size, self.service.key_bytes_max).map_err(CommandError::Request)
     }
 
     pub(crate) fn storage_version(&self) -> &'static str {

@@ -1,15 +1,10 @@
 //! The longest key that a write may store.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use proto::metapb;
+use crate::types::version_gate::VersionGate;
 
 /// Decides whether a configured limit above the default applies. A leader of release 0.2.0 would drop the commit record
 /// of a longer key, so it applies only while no store runs such a release.
-#[derive(Default)]
-pub struct KeyLimit {
-    is_cluster_upgraded: AtomicBool,
-}
+pub struct KeyLimit;
 
 impl KeyLimit {
     /// The default of `storage.max-key-size`.
@@ -17,23 +12,16 @@ impl KeyLimit {
     /// The highest limit of any node. Each node can commit, roll back and import keys of this length.
     pub const BYTES_MAX: usize = 32 << 10;
 
-    /// Takes the list of all stores. Releases up to 0.2.0 register no `git_hash`.
-    pub fn observe_stores(&self, stores: &[metapb::Store]) {
-        let is_old =
-            |store: &metapb::Store| store.git_hash.is_empty() && store.state() != metapb::StoreState::Tombstone;
-        self.is_cluster_upgraded.store(!stores.iter().any(is_old), Ordering::Relaxed);
-    }
-
     /// Checks a key of `size` bytes against the `configured` limit.
     ///
     /// # Errors
     /// The text for the client.
     #[inline]
-    pub fn check(&self, size: usize, configured: usize) -> Result<(), String> {
+    pub fn check(gate: &VersionGate, size: usize, configured: usize) -> Result<(), String> {
         if size > configured {
             return Err(format!("max key size exceeded, size: {size}, limit: {configured}"));
         }
-        if size > Self::DEFAULT_BYTES && !self.is_cluster_upgraded.load(Ordering::Relaxed) {
+        if size > Self::DEFAULT_BYTES && !gate.is_open() {
             let limit = Self::DEFAULT_BYTES;
             return Err(format!("max key size exceeded, size: {size}, limit: {limit} until all stores are upgraded"));
         }
@@ -43,17 +31,19 @@ impl KeyLimit {
 
 #[cfg(test)]
 mod tests {
+    use proto::metapb;
+
     use super::*;
 
     #[test]
     fn a_raised_limit_applies_once_no_old_store_is_left() {
-        let limit = KeyLimit::default();
-        let accepted = || [8192, 8193, 9001].map(|size| limit.check(size, 9000).is_ok());
+        let gate = VersionGate::default();
+        let accepted = || [8192, 8193, 9001].map(|size| KeyLimit::check(&gate, size, 9000).is_ok());
         assert_eq!(accepted(), [true, false, false]);
         let mut stores = [metapb::Store { git_hash: "new".into(), ..Default::default() }, metapb::Store::default()];
         for (state, applies) in [(metapb::StoreState::Tombstone, true), (metapb::StoreState::Offline, false)] {
             stores[1].set_state(state);
-            limit.observe_stores(&stores);
+            gate.observe_stores(&stores);
             assert_eq!(accepted(), [true, applies, false]);
         }
     }

@@ -25,6 +25,7 @@ pub(crate) mod removed_stores;
 pub(crate) mod report;
 pub(crate) mod resources;
 pub(crate) mod tombstone;
+pub(crate) mod version_gate;
 
 pub(crate) use config::{ApiMode, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig};
 pub(crate) use context::{EventHandler, ShardContext, ShardEvent, Transport};

@@ -9,11 +9,11 @@ use crate::staging::{Downloads, ImportSwitches, Staging};
 use crate::types::background_limit::BackgroundLimit;
 use crate::types::destroyed_ranges::DestroyedRanges;
 use crate::types::disk_usage::DiskGauge;
-use crate::types::key_limit::KeyLimit;
 use crate::types::liveness::Liveness;
 use crate::types::overload::OverloadGauge;
 use crate::types::peer_registry::PeerRegistry;
 use crate::types::removed_stores::RemovedStores;
+use crate::types::version_gate::VersionGate;
 
 /// The gauges and rate limiters that all shards of a node share.
 pub struct NodeResources {
@@ -47,8 +47,8 @@ pub struct NodeResources {
     pub removed_stores: RemovedStores,
     /// The ranges that this store may lack because of `UnsafeDestroyRange`.
     pub destroyed_ranges: DestroyedRanges,
-    /// Whether writes may store long keys.
-    pub key_limit: KeyLimit,
+    /// Whether all stores are upgraded.
+    pub version_gate: VersionGate,
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
     pub(crate) peers: Arc<PeerRegistry>,
@@ -74,7 +74,7 @@ impl NodeResources {
             downloads: Downloads::default(),
             removed_stores: RemovedStores::default(),
             destroyed_ranges: DestroyedRanges::default(),
-            key_limit: KeyLimit::default(),
+            version_gate: VersionGate::default(),
             peers: Arc::default(),
             liveness,
         })
