@@ -9,7 +9,8 @@ use executor::{Class, MailboxReceiver};
 use futures_util::future::LocalBoxFuture;
 use proto::rpc::LocalFuture;
 use shard::{
-    CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, ShardEvent, Tombstones, core_of, reply,
+    CoordinatorMessage, CoreHost, DiskUsage, Environment, Opened, RaftClient, Relay, ShardEvent, Tombstones, core_of,
+    reply,
 };
 
 use crate::coordinator::Coordinator;
@@ -63,8 +64,8 @@ async fn run_shards(
         ShardEvent::BecameLeader { region, peer, term } => observer.source.on_leader(region, peer, term),
         _ => {}
     };
-    let raft_client = raft_client(node, &host);
-    let environment = shard::core_environment(&host, raft_client, observe);
+    let transport = Relay::start(core, node.connection_owners.clone(), raft_client(node, &host));
+    let environment = shard::core_environment(&host, transport, observe);
     let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mailboxes.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
     for shard in local_shards {
@@ -130,11 +131,8 @@ fn raft_client(node: &Arc<Node>, host: &Rc<CoreHost>) -> RaftClient {
             response.wait().await?
         })
     };
-    let on_unreachable = move |region, peer| {
-        if let Some(shard) = unreachable_host.upgrade().and_then(|host| host.local(region).ok()) {
-            shard::unreachable(&shard, region, peer);
-        }
-    };
+    let on_unreachable =
+        move |region, peer| unreachable_host.upgrade().iter().for_each(|host| host.report_unreachable(region, peer));
     let (removed_node, removed_host) = (node.clone(), Rc::downgrade(host));
     let on_removed = move || removed_host.upgrade().iter().for_each(|host| stop_removed(&removed_node, host));
     let (channels, config) = (node.config.channel_config(), &node.config.shard);

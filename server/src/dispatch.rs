@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base::{CoreId, RegionId};
 use executor::{Class, MailboxReceiver, Task};
 use proto::deadlock::DeadlockService;
+use proto::raft_serverpb::RaftMessage;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
 use shard::{
@@ -75,12 +76,7 @@ pub(crate) fn start(
                     crate::control::handle(coordinator, message);
                 }
             }
-            Control::Raft(message) => match (handler_host.local(RegionId(message.region_id)), &coordinator) {
-                (Err(_), Some(coordinator)) if handler_host.route(RegionId(message.region_id)) == CoreId(0) => {
-                    step_uninitialized(coordinator, &message)
-                }
-                _ => handler_host.deliver(message),
-            },
+            Control::Raft(messages) => handle_raft_messages(&handler_host, coordinator.as_ref(), messages),
             Control::Metrics { reply } => {
                 reply.send(status::core_metrics(&handler_host, &metrics, &service, coordinator.as_deref()));
             }
@@ -91,6 +87,16 @@ pub(crate) fn start(
     };
     let reader = executor::spawn_local(Class::Foreground, host.clone().run_mailbox(mailbox, handler));
     Dispatcher { max_ts_sync, reader, server, health }
+}
+
+fn handle_raft_messages(host: &CoreHost, coordinator: Option<&Rc<Coordinator>>, mut messages: Vec<RaftMessage>) {
+    if let Some(coordinator) = coordinator {
+        let is_unknown = |region| host.local(region).is_err() && host.route(region) == CoreId(0);
+        for message in messages.extract_if(.., |message| is_unknown(RegionId(message.region_id))) {
+            step_uninitialized(coordinator, &message);
+        }
+    }
+    host.deliver(messages);
 }
 
 fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvService, message: ShardMessage) {

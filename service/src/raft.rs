@@ -58,13 +58,12 @@ async fn receive_messages<M: prost::Message + Default>(
     while let Some(item) = inbound.next().await? {
         let messages = unpack(item);
         host.node.resources.removed_stores.check(messages.first().and_then(|message| message.from_peer))?;
-        for message in messages {
-            if message.to_peer.is_some_and(|to| to.store_id != 0 && to.store_id != host.node.store.0) {
-                return Err(wrong_store(host.node.store));
-            }
-            host.deliver(Box::new(message));
-            received += 1;
+        let mut recipients = messages.iter().filter_map(|message| message.to_peer);
+        if recipients.any(|to| to.store_id != 0 && to.store_id != host.node.store.0) {
+            return Err(wrong_store(host.node.store));
         }
+        received += messages.len();
+        host.deliver(messages);
         if received >= MESSAGES_PER_PASS {
             received = 0;
             executor::yield_now().await;

@@ -57,13 +57,14 @@ pub use router::control::{
     Control, CoordinatorMessage, CoreCall, MigrationMessage, MigrationReply, ShardMessage, SnapshotMessage,
     SnapshotReply, TxnMessage,
 };
-pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft, unreachable};
+pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft};
 pub use router::message::{
     CancelOnDrop, Cancellation, CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route,
     reply,
 };
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
+pub use router::relay::{ConnectionOwners, Relay};
 pub use state::input::UninitializedVote;
 pub use state::latches::{LATCHES_PER_SLICE, LatchGuard, LatchSet, Latches};
 pub use state::plan_registry::RangeChange;

@@ -345,6 +345,10 @@ keys! {
     /// does, which breaks up batches of requests. 1 disables load-based splits.
     #[key("basalt.split-min-load-share", "ratio")]
     split_load_share_min: f64 = LoadSplitConfig::default().load_share_min,
+    /// How many cores connect to each other node, each with two connections. The other cores send through them. 0 means
+    /// one in eight, at least 2 and at most 4.
+    #[key("basalt.raft-connections", "integer")]
+    raft_connections: u64 = 0,
     /// Read rate per node of the background verification of SST checksums. 0 disables it. At the default rate, a pass
     /// over 2 TB takes three days.
     #[key("basalt.scrub-max-bytes-per-sec", "size")]

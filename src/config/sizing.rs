@@ -312,6 +312,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         key_bytes_max: config.key_bytes_max() as usize,
         latency_target: config.latency_target,
         slow_request_threshold: config.slow_request_threshold,
+        raft_connections: config.raft_connections as usize,
         hibernates: config.hibernate_regions,
         advance_ts_interval: config.advance_ts_interval,
         gc: GcConfig {

@@ -22,7 +22,7 @@ use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::Engine;
 use executor::{MailboxReceiver, MailboxSender};
 use service::backup::BackupWorkers;
-use shard::{Claim, CoreHost, CoreMessage, NodeShared, Tombstones};
+use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombstones};
 
 use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
 use destroyed::DestroyedRangesFile;
@@ -99,6 +99,7 @@ pub struct Node {
     /// Whether the disk could fill up between two ordinary polls.
     pub(crate) polls_disk_fast: AtomicBool,
     pub(crate) connections: Vec<net::ConnectionCounter>,
+    pub(crate) connection_owners: Arc<ConnectionOwners>,
     pub(crate) backup_workers: Arc<BackupWorkers>,
     /// The rate limit for the reads of background comparisons.
     pub(crate) compare_io: base::TokenBucket,
@@ -123,6 +124,7 @@ impl Node {
         Arc::new(Node {
             disk_limits: Mutex::new(config.disk),
             polls_disk_fast: AtomicBool::new(false),
+            connection_owners: ConnectionOwners::new(cores, &config.shard),
             backup_workers: BackupWorkers::new(config.shard.backup),
             compare_io: config.shard.compare.bucket(),
             destroyed_ranges: DestroyedRangesFile::default(),

@@ -150,7 +150,8 @@ pub(super) fn check_leader(
     request: kv::CheckLeaderRequest,
 ) -> impl Future<Output = Vec<u64>> + use<> {
     let channel = shard.ctx.transport.channel(store);
-    let call = async move { TikvClient::new(channel.await?).check_leader(CallContext::default(), &request).await.ok() };
+    let cx = CallContext::with_deadline(executor::now() + CHECK_LEADER_TIMEOUT);
+    let call = async move { TikvClient::new(channel.await?).check_leader(cx, &request).await.ok() };
     async move {
         let response = executor::timeout(CHECK_LEADER_TIMEOUT, call).await.ok().flatten();
         response.map_or_else(Vec::new, |response| response.regions)

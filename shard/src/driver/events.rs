@@ -9,7 +9,6 @@ use crate::admin::split::split_at;
 use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::Route;
-use crate::router::raft_client::RaftClient;
 use crate::state::Environment;
 use crate::types::{ApiMode, ShardEvent};
 
@@ -17,7 +16,7 @@ use crate::types::{ApiMode, ShardEvent};
 /// the node handles itself: [`ShardEvent::Failed`] and [`ShardEvent::BecameLeader`].
 pub fn core_environment(
     host: &Rc<CoreHost>,
-    raft_client: RaftClient,
+    transport: impl crate::Transport + 'static,
     observe: impl Fn(ShardId, ShardEvent) + 'static,
 ) -> Environment {
     // Weak, because the core owns the shards that own this handler.
@@ -28,7 +27,7 @@ pub fn core_environment(
         (None, _) => {}
     };
     Environment {
-        transport: Rc::new(raft_client),
+        transport: Rc::new(transport),
         on_event: Rc::new(on_event),
         resources: host.node.resources.clone(),
         latches: host.latches.clone(),

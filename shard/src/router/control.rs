@@ -29,8 +29,8 @@ use crate::types::{
 pub enum Control {
     /// To every core: route updates.
     Routes(Vec<Route>),
-    /// To the core of a region, or to core 0 if the region is unknown: a Raft message.
-    Raft(Box<raft_serverpb::RaftMessage>),
+    /// To the core of a region, or to core 0 if the region is unknown: Raft messages.
+    Raft(Vec<raft_serverpb::RaftMessage>),
     /// To every core: read its metrics.
     Metrics { reply: Reply<Vec<base::metrics::Family>> },
     /// To core 0.

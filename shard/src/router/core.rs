@@ -126,21 +126,33 @@ impl CoreHost {
         u64::from(self.core.0) << 48 | self.next_id.get()
     }
 
-    /// Routes a Raft message to its peer, or to core 0 if its region is unknown. Drops it if that core is overloaded.
-    pub fn deliver(&self, message: Box<raft_serverpb::RaftMessage>) {
-        let region = RegionId(message.region_id);
-        if region == RegionId(0) {
-            return self.node.resources.liveness.receive(&message, executor::now());
-        }
-        match self.local(region) {
-            Ok(shard) => push_raft(&shard, message),
-            Err(_) => {
-                // Core 0 sends to itself, because its mailbox handler responds for uninitialized peers.
-                let core = self.route(region);
-                if core != self.core || core == CoreId(0) {
-                    self.control_lossy(core, Control::Raft(message));
-                }
+    /// Routes Raft messages to their peers, or to core 0 if their region is unknown. Each other core gets one batch,
+    /// which is dropped if that core is overloaded.
+    pub fn deliver(&self, messages: impl IntoIterator<Item = raft_serverpb::RaftMessage>) {
+        let mut batches = BTreeMap::<CoreId, Vec<_>>::new();
+        for message in messages {
+            let region = RegionId(message.region_id);
+            if region == RegionId(0) {
+                self.node.resources.liveness.receive(&message, executor::now());
+            } else if let Ok(shard) = self.local(region) {
+                push_raft(&shard, Box::new(message));
+            } else {
+                batches.entry(self.route(region)).or_default().push(message);
             }
+        }
+        // Core 0 sends to itself, because its mailbox handler responds for uninitialized peers.
+        for (core, batch) in batches.into_iter().filter(|(core, _)| *core != self.core || *core == CoreId(0)) {
+            self.control_lossy(core, Control::Raft(batch));
+        }
+    }
+
+    /// Tells the leader of `region`, on whichever core, that messages to `peer` were lost.
+    pub fn report_unreachable(&self, region: RegionId, peer: PeerId) {
+        let report = move |host: &CoreHost| {
+            host.local(region).map(|shard| shard.inbox.push(PeerInput::Unreachable { region, peer }))
+        };
+        if let Err(RegionError::NeedsReroute(_)) = report(self) {
+            self.control_lossy(self.route(region), Control::Call(Box::new(move |host| drop(report(host)))));
         }
     }
 
@@ -321,9 +333,4 @@ pub fn push_raft(shard: &Shard, message: Box<raft_serverpb::RaftMessage>) {
     if !shard.inbox.push_raft(message, is_append) {
         add(&shard.ctx.metrics.raft_dropped_total, 1);
     }
-}
-
-/// Reports that messages to `peer` of `region` were lost.
-pub fn unreachable(shard: &Shard, region: RegionId, peer: PeerId) {
-    shard.inbox.push(PeerInput::Unreachable { region, peer });
 }

@@ -9,3 +9,4 @@ pub(crate) mod message;
 pub(crate) mod outbox;
 pub(crate) mod raft_client;
 pub(crate) mod region_map;
+pub(crate) mod relay;

@@ -14,6 +14,7 @@ use std::rc::Rc;
 use base::CoreId;
 use executor::{Class, MailboxSender};
 
+use super::control::Control;
 use super::message::{CoreMessage, RemoteRequest, RemoteResponse};
 
 /// Maximum requests or responses per message. The receiving core handles them without yielding.
@@ -32,14 +33,16 @@ pub(crate) struct Outbox {
     /// Messages that wait for space in the mailbox. Reliable ones are bounded only by their sources: one batch of
     /// requests, the responses to admitted requests, and the events and operators of the node's regions.
     queue: RefCell<VecDeque<CoreMessage>>,
+    /// The length of `queue`, counting each Raft message of a batch.
+    queue_len: Cell<usize>,
     /// A task is draining the queue, and may hold its first message.
     is_sending: Cell<bool>,
 }
 
 impl Outbox {
     pub(crate) fn new(from: CoreId, mailbox: MailboxSender<CoreMessage>) -> Rc<Outbox> {
-        let (requests, replies, is_batching, queue, is_sending) = Default::default();
-        Rc::new(Outbox { from, mailbox, requests, replies, is_batching, queue, is_sending })
+        let (requests, replies, is_batching, queue, queue_len, is_sending) = Default::default();
+        Rc::new(Outbox { from, mailbox, requests, replies, is_batching, queue, queue_len, is_sending })
     }
 
     /// Returns whether requests may be sent: the receiving core is running and no message is queued.
@@ -83,7 +86,7 @@ impl Outbox {
 
     /// Like [`send`](Self::send), but drops `message` if the queue is full.
     pub(crate) fn send_lossy(self: &Rc<Self>, message: CoreMessage) {
-        if self.queue.borrow().len() < QUEUE_LEN_MAX {
+        if self.queue_len.get() < QUEUE_LEN_MAX {
             self.send(message);
         }
     }
@@ -104,6 +107,7 @@ impl Outbox {
     /// Puts `message` into the mailbox, or queues it behind earlier ones for a task that waits for space.
     fn deliver(self: &Rc<Self>, message: CoreMessage) {
         let Err(message) = self.try_deliver(message) else { return };
+        self.queue_len.update(|len| len + len_of(&message));
         self.queue.borrow_mut().push_back(message);
         if self.is_sending.replace(true) {
             return;
@@ -111,12 +115,23 @@ impl Outbox {
         let outbox = self.clone();
         executor::spawn_local(Class::Foreground, async move {
             while let Some(message) = { outbox.queue.borrow_mut().pop_front() } {
+                outbox.queue_len.update(|len| len - len_of(&message));
                 if outbox.mailbox.send(message).await.is_err() {
                     // The core has exited. Dropping the messages closes their reply channels.
                     drop(outbox.queue.take());
+                    outbox.queue_len.set(0);
                 }
             }
             outbox.is_sending.set(false);
         });
     }
+}
+
+fn len_of(message: &CoreMessage) -> usize {
+    if let CoreMessage::Control(control) = message
+        && let Control::Raft(batch) = &**control
+    {
+        return batch.len();
+    }
+    1
 }

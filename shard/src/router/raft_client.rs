@@ -1,4 +1,4 @@
-//! The Raft client: one core's connections to other stores.
+//! The Raft client: the connections to other stores that one core [owns](super::relay).
 //!
 //! | connection | carries |
 //! |---|---|
@@ -22,13 +22,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use base::{ClusterId, PeerId, RegionId, StoreId};
 use executor::{Class, Notify};
 use futures_util::FutureExt as _;
 use proto::raft_serverpb::RaftMessage;
-use proto::rpc::{CallContext, Code, LocalFuture, Metadata, Status};
+use proto::rpc::{CallContext, Channel, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
 use crate::types::{InjectedBug, MessageFaults, RemovedStores, ShardConfig, Transport};
@@ -165,6 +167,18 @@ impl RaftClient {
             total_bytes_max: config.raft_queue_bytes.max(store_bytes_max),
         })))
     }
+
+    /// Returns the bytes of appends that wait for `store`, for other cores to read.
+    pub(super) fn queue_gauge(&self, store: StoreId) -> Arc<AtomicUsize> {
+        self.0.as_ref().map(|inner| inner.connections(store).data.queue.borrow().gauge()).unwrap_or_default()
+    }
+
+    /// Reports the recipients of `messages` as unreachable.
+    pub(super) fn report_dropped<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
+        if let Some(inner) = &self.0 {
+            inner.report_unreachable(messages);
+        }
+    }
 }
 
 impl Transport for RaftClient {
@@ -176,9 +190,9 @@ impl Transport for RaftClient {
         }
     }
 
-    fn channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
+    fn channel(&self, store: StoreId) -> LocalFuture<Option<Rc<dyn Channel>>> {
         let inner = self.0.clone();
-        Box::pin(async move { inner?.channel(store, Traffic::Control).await })
+        Box::pin(async move { Some(Rc::new(inner?.channel(store, Traffic::Control).await?) as _) })
     }
 
     fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {

@@ -82,6 +82,8 @@ pub struct ShardConfig {
     /// Bytes of outgoing Raft messages that a core queues for all stores together.
     #[default(256 << 20)]
     pub raft_queue_bytes: usize,
+    /// The cores that connect to each other store; 0 to choose by the number of cores.
+    pub raft_connections: usize,
     /// Bytes of large requests that a core processes at a time.
     #[default(256 << 20)]
     pub request_bytes: u64,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use base::{PeerId, RegionId, ShardId, StoreId};
 use engine::Engine;
-use proto::rpc::LocalFuture;
+use proto::rpc::{Channel, LocalFuture};
 use proto::{metapb, raft_serverpb};
 
 use crate::types::config::ShardConfig;
@@ -23,7 +23,7 @@ pub trait Transport {
     /// Sends a Raft message to another store. The message may be lost.
     fn send_raft(&self, to: StoreId, message: raft_serverpb::RaftMessage);
     /// Returns a channel to `store` for small RPCs, or `None` if the store is unknown.
-    fn channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>>;
+    fn channel(&self, store: StoreId) -> LocalFuture<Option<Rc<dyn Channel>>>;
     /// Returns a dedicated connection to `store` for one snapshot, or `None` if the store is unknown.
     fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>>;
     /// Resolves the address of `store` in advance, because it may be needed while PD is down.

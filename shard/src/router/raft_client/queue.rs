@@ -4,6 +4,8 @@
 //! slow link would queue a copy of a large entry per tick. The queue drops repeats while the first is in flight.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::Instant;
@@ -64,7 +66,8 @@ struct InFlight {
 #[derive(Default)]
 pub(super) struct Queue {
     messages: VecDeque<RaftMessage>,
-    bytes: usize,
+    /// Only the owning core changes it.
+    bytes: Arc<AtomicUsize>,
     /// The number of messages dequeued so far.
     taken: u64,
     in_flight: BTreeMap<(u64, u64), InFlight>,
@@ -72,7 +75,11 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn gauge(&self) -> Arc<AtomicUsize> {
+        self.bytes.clone()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -95,7 +102,7 @@ impl Queue {
                 self.in_flight.remove(&to);
             }
         }
-        self.bytes += size(&message);
+        self.bytes.store(self.bytes() + size(&message), Ordering::Relaxed);
         self.messages.push_back(message);
     }
 
@@ -110,7 +117,7 @@ impl Queue {
             bytes += size(&message);
             batch.push(message);
         }
-        self.bytes -= bytes;
+        self.bytes.store(self.bytes() - bytes, Ordering::Relaxed);
         self.taken += batch.len() as u64;
         batch
     }
@@ -128,6 +135,8 @@ impl Queue {
 
     /// Resets the queue after the connection broke, and returns the queued messages.
     pub(super) fn clear(&mut self) -> VecDeque<RaftMessage> {
-        std::mem::take(self).messages
+        self.bytes.store(0, Ordering::Relaxed);
+        self.in_flight.clear();
+        std::mem::take(&mut self.messages)
     }
 }

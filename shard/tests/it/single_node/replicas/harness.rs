@@ -136,12 +136,12 @@ impl Transport for Network {
         }
     }
 
-    fn channel(&self, _: StoreId) -> LocalFuture<Option<net::Channel>> {
+    fn channel(&self, _: StoreId) -> LocalFuture<Option<Rc<dyn proto::rpc::Channel>>> {
         Box::pin(async { None })
     }
 
-    fn snapshot_channel(&self, store: StoreId) -> LocalFuture<Option<net::Channel>> {
-        self.channel(store)
+    fn snapshot_channel(&self, _: StoreId) -> LocalFuture<Option<net::Channel>> {
+        Box::pin(std::future::ready(None))
     }
 
     fn prefetch_address(&self, _: StoreId) {}
