@@ -30,6 +30,18 @@ impl Peer {
         self.node.raft.election_elapsed = elapsed;
     }
 
+    /// Returns the ticks since a follower's last message from its leader. A delayed timeout adds none.
+    pub fn silent_ticks(&self) -> u32 {
+        u32::try_from(self.node.raft.election_elapsed).unwrap_or(u32::MAX)
+    }
+
+    /// Sets a follower's election clock back to `ticks`, as if its leader had sent a heartbeat that long ago.
+    pub fn limit_silent_ticks(&mut self, ticks: u32) {
+        if !self.is_leader() {
+            self.node.raft.election_elapsed = self.silent_ticks().min(ticks) as usize;
+        }
+    }
+
     /// Returns whether the whole log is applied, and no leader transfer or ReadIndex request is in progress.
     pub fn is_quiescent(&self) -> bool {
         let raft = &self.node.raft;

@@ -1,4 +1,4 @@
-//! Advances the resolved timestamps of hibernating regions, which have no lease, without waking them.
+//! Advances the resolved timestamps of hibernating regions without waking them.
 //!
 //! ```text
 //!  leader                                                                        other stores
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A quorum that still follows the leader after the timestamp was allocated proves that any later leader starts above
-//! it. Followers learn the result one round later.
+//! it. Followers learn the result one round later, unless the leader has a lease and so sends the fresh timestamp.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -48,7 +48,7 @@ impl TikvService {
             };
             let mut leaders = Vec::with_capacity(chunk.len());
             for (region, _) in chunk {
-                match hibernating_leader(shard, *region).filter(has_no_memory_locks) {
+                match hibernating_leader(shard, *region, fresh).filter(has_no_memory_locks) {
                     Some(leader) => leaders.push(leader),
                     None => others.push(*region),
                 }

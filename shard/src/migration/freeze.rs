@@ -36,6 +36,8 @@ impl FrozenPeers {
             Some(peer) if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutFreeze) => Ok(Departure::of(peer)),
             Some(peer) => {
                 peer.phase = Phase::Frozen;
+                // The time of its last renewal migrates with the peer.
+                peer.withdraw_promise(&shard.ctx);
                 return self.0.push((region, reply));
             }
         };

@@ -8,17 +8,23 @@
 //!  ── request, final ────────────────────▶  hibernate
 //! ```
 //!
+//! After an occasional write, the heartbeat that commits it also *offers* to hibernate, and its response accepts. The
+//! follower then hibernates once it has applied the write with the leader's apply hash. That takes no further message.
+//!
 //! Any message may be lost. A follower that is left awake hears no heartbeats and wakes its leader. A peer of a release
 //! without hibernation responds to heartbeats but never agrees, so its region stays awake.
 
 use base::StoreId;
+use bytes::Bytes;
 use prost::Message as _;
 use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
+use raftstore::eraftpb::MessageType;
 
+use crate::peer::apply_hash::reported_hash_at;
 use crate::peer::hibernation::Watch;
 use crate::peer::state::PeerState;
-use crate::types::{Links, ShardContext, add};
+use crate::types::{ApplyHashRecord, Links, ShardContext, add};
 
 /// Missed heartbeats after which a follower assumes that its leader hibernates.
 const MISSED_HEARTBEATS: u32 = 3;
@@ -34,9 +40,24 @@ struct Agreement {
     /// The sender's shard, whose beacons the recipient is to watch.
     #[prost(uint32, tag = "3")]
     shard: u32,
-    /// The leader hibernates.
+    /// The leader hibernates. In a heartbeat: it offers to.
     #[prost(bool, tag = "4")]
     is_final: bool,
+}
+
+/// Follows the apply hash and the health in the `extra_ctx` of heartbeats, and of the responses that accept an offer.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+struct HeartbeatContext {
+    #[prost(message, optional, tag = "200")]
+    agreement: Option<Agreement>,
+}
+
+/// A leader's offer to hibernate at `index`.
+pub(crate) struct Offer {
+    term: u64,
+    index: u64,
+    hash: Option<ApplyHashRecord>,
+    leader: Watch,
 }
 
 impl PeerState {
@@ -52,13 +73,14 @@ impl PeerState {
         if !self.can_serve() || !self.is_quiescent() || !undecided.iter().all(can_agree) {
             return;
         }
-        for follower in &undecided {
+        let sends = !self.hibernation.is_offering;
+        for follower in undecided.iter().filter(|_| sends) {
             self.send_extra(ctx, *follower, ExtraMessageType::MsgHibernateRequest, false);
         }
         if !undecided.is_empty() || !self.has_live_quorum(&links) {
             return;
         }
-        for follower in self.meta.region.peers.iter().filter(|peer| has_agreed(peer.id)) {
+        for follower in self.meta.region.peers.iter().filter(|peer| sends && has_agreed(peer.id)) {
             self.send_extra(ctx, *follower, ExtraMessageType::MsgHibernateRequest, true);
         }
         let absent = |peer: &metapb::Peer| Watch { peer: peer.id, store: StoreId(peer.store_id), agreed: None };
@@ -76,19 +98,11 @@ impl PeerState {
     /// Handles a hibernation request or response of a peer that is awake.
     pub(crate) fn step_agreement(&mut self, ctx: &ShardContext, from: metapb::Peer, message: &RaftMessage) {
         let Ok(agreement) = Agreement::decode(message.extra_ctx.clone()) else { return };
-        let store = StoreId(from.store_id);
-        let Some(shard) = ctx.links().shard(store, agreement.shard).copied().filter(|shard| shard.is_live) else {
-            return;
-        };
-        let watch = Watch { peer: from.id, store, agreed: Some((agreement.shard, shard.session)) };
-        let is_current = (agreement.term, agreement.index) == (self.raft.term(), self.raft.last_index());
+        let Some(watch) = self.watch_for(ctx, from, agreement) else { return };
         let kind = message.extra_msg.as_ref().map(ExtraMessage::r#type);
         if kind == Some(ExtraMessageType::MsgHibernateResponse) {
-            if is_current && self.is_leader() && self.raft.matched(from.id.into()) == Some(agreement.index) {
-                self.hibernation.watches.retain(|watch| watch.peer != from.id);
-                self.hibernation.watches.push(watch);
-            }
-        } else if is_current && !self.is_leader() && self.raft.leader() == Some(from.id.into()) {
+            self.record_agreement(watch);
+        } else if !self.is_leader() && self.raft.leader() == Some(from.id.into()) {
             self.hibernation.was_asked = true;
             if !self.may_agree(ctx) {
                 return;
@@ -99,6 +113,74 @@ impl PeerState {
             } else {
                 self.send_extra(ctx, from, ExtraMessageType::MsgHibernateResponse, false);
             }
+        }
+    }
+
+    /// Returns the watch of `from`, if its shard is live and it has the same term and last index.
+    fn watch_for(&self, ctx: &ShardContext, from: metapb::Peer, agreement: Agreement) -> Option<Watch> {
+        let store = StoreId(from.store_id);
+        let shard = ctx.links.borrow().shard(store, agreement.shard).copied().filter(|shard| shard.is_live)?;
+        let is_current = (agreement.term, agreement.index) == (self.raft.term(), self.raft.last_index());
+        is_current.then_some(Watch { peer: from.id, store, agreed: Some((agreement.shard, shard.session)) })
+    }
+
+    fn record_agreement(&mut self, follower: Watch) {
+        if self.is_leader() && self.raft.matched(follower.peer.into()) == Some(self.raft.last_index()) {
+            self.hibernation.watches.retain(|watch| watch.peer != follower.peer);
+            self.hibernation.watches.push(follower);
+        }
+    }
+
+    fn agreement(&self, ctx: &ShardContext, is_final: bool) -> Agreement {
+        Agreement { term: self.raft.term(), index: self.raft.last_index(), shard: ctx.id.0, is_final }
+    }
+
+    /// Appends a [`HeartbeatContext`] to the `extra_ctx` of a message of this `kind`, if it needs one.
+    pub(super) fn with_heartbeat_context(&self, ctx: &ShardContext, kind: MessageType, context: Bytes) -> Bytes {
+        let offers = match kind {
+            MessageType::MsgHeartbeat if ctx.resources.version_gate.is_open() && self.raft.is_leader() => {
+                self.hibernation.is_offering && self.can_serve() && self.is_quiescent()
+            }
+            MessageType::MsgHeartbeatResponse if self.hibernation.offer.is_some() => false,
+            _ => return context,
+        };
+        let own = HeartbeatContext { agreement: Some(self.agreement(ctx, offers)) };
+        [&context[..], &own.encode_to_vec()].concat().into()
+    }
+
+    /// Handles the `extra_ctx` of a heartbeat or its response, which Raft has stepped.
+    pub(crate) fn step_heartbeat_context(&mut self, ctx: &ShardContext, from: metapb::Peer, context: &Bytes) {
+        let Ok(HeartbeatContext { agreement: Some(agreement) }) = HeartbeatContext::decode(&context[..]) else {
+            return;
+        };
+        let watch = self.watch_for(ctx, from, agreement).filter(|_| self.hibernation.is_awake());
+        if self.raft.is_leader() {
+            watch.into_iter().for_each(|watch| self.record_agreement(watch));
+        } else if agreement.term == self.raft.term() && self.raft.leader() == Some(from.id.into()) {
+            self.promise(ctx, StoreId(from.store_id), agreement.shard);
+            let is_calm = self.hibernation.calm_ticks >= ctx.config.raft.election_ticks && !self.is_busy();
+            // A heartbeat commits only what this follower has acknowledged, so it may need another one.
+            let is_complete = agreement.is_final && self.raft.committed() == agreement.index;
+            if let Some(leader) = watch.filter(|_| is_complete && ctx.config.hibernates && is_calm) {
+                let Agreement { term, index, .. } = agreement;
+                let offer = Offer { term, index, hash: reported_hash_at(context, index), leader };
+                (self.hibernation.was_asked, self.hibernation.offer) = (true, Some(Box::new(offer)));
+            }
+        }
+    }
+
+    /// Hibernates if this follower has reached the state in which its leader made an offer.
+    pub(super) fn follow_offer(&mut self, ctx: &ShardContext) {
+        let (is_idle, own) = (!self.is_busy() && self.is_quiescent(), self.meta.apply_hash.record());
+        let Some(offer) = self.hibernation.offer.take_if(|_| is_idle) else { return };
+        let state = (self.raft.term(), self.raft.leader(), self.meta.applied_index);
+        if state != (offer.term, Some(offer.leader.peer.into()), offer.index) || offer.hash != own {
+            // Only further heartbeats can decide a mismatch.
+            self.hibernation.postpone();
+            self.wake_leader(ctx);
+        } else if offer.leader.is_live(&ctx.links.borrow()) {
+            self.hibernation.watches = vec![offer.leader];
+            self.hibernate(ctx);
         }
     }
 
@@ -120,22 +202,26 @@ impl PeerState {
     pub(super) fn wake_silent_leader(&self, ctx: &ShardContext) {
         let silent_ticks = ctx.config.ticks_in(executor::now().since(self.role.leader_seen_at));
         if silent_ticks >= MISSED_HEARTBEATS * ctx.config.raft.heartbeat_ticks * (1 + self.ticks_skipped_by_leader(ctx))
-            && let Some(leader) = self.leader_peer()
         {
+            self.wake_leader(ctx);
+        }
+    }
+
+    pub(super) fn wake_leader(&self, ctx: &ShardContext) {
+        if let Some(leader) = self.leader_peer() {
             self.send_extra(ctx, leader, ExtraMessageType::MsgRegionWakeUp, false);
         }
     }
 
     /// Sends a message without a Raft payload. `is_final` matters only in a hibernation request.
     pub(crate) fn send_extra(&self, ctx: &ShardContext, to: metapb::Peer, kind: ExtraMessageType, is_final: bool) {
-        let agreement = Agreement { term: self.raft.term(), index: self.raft.last_index(), shard: ctx.id.0, is_final };
         let message = RaftMessage {
             region_id: self.meta.region.id,
             from_peer: Some(self.meta.peer),
             to_peer: Some(to),
             region_epoch: self.meta.region.region_epoch,
             extra_msg: Some(ExtraMessage { r#type: kind as i32, ..Default::default() }),
-            extra_ctx: agreement.encode_to_vec().into(),
+            extra_ctx: self.agreement(ctx, is_final).encode_to_vec().into(),
             ..Default::default()
         };
         add(&ctx.metrics.raft_sent_total, 1);

@@ -16,6 +16,7 @@ use std::cell::Cell;
 use base::{Instant, PeerId, StoreId};
 use raftstore::Input as RaftInput;
 
+use crate::peer::agreement::Offer;
 use crate::peer::force::Force;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::{PeerState, Phase};
@@ -23,6 +24,10 @@ use crate::types::{InjectedBug, Links, RemoteShard, Session, ShardContext};
 
 /// A region hibernates after this many election timeouts without activity.
 const IDLE_TIMEOUTS: u32 = 2;
+/// A region that gets more entries than this in one tick is not calm, and stays awake between its writes.
+const CALM_ENTRIES_MAX: u64 = 4;
+/// Ticks after a write for which a calm leader's heartbeats offer to hibernate. Two round trips are added.
+const OFFER_TICKS: u32 = 3;
 /// A peer without a leader gives way to queued peers after this many election timeouts.
 const SEARCH_TIMEOUTS: u32 = 4;
 
@@ -80,6 +85,12 @@ pub(crate) struct Hibernation {
     pub(crate) state: Wakefulness,
     /// Ticks since the peer woke up, was used, or its log changed.
     pub(super) idle_ticks: u32,
+    /// Like `idle_ticks`, but occasional data writes do not restart it.
+    pub(crate) calm_ticks: u32,
+    /// This leader's heartbeats offer to hibernate.
+    pub(super) is_offering: bool,
+    /// The offer in the last message of this follower's leader, if the follower has accepted it.
+    pub(crate) offer: Option<Box<Offer>>,
     /// The last log index at the previous tick.
     last_index: u64,
     /// While a leader is awake, the followers that have agreed so far.
@@ -109,7 +120,12 @@ impl Hibernation {
 
     /// Restarts the idle period of a peer that is awake, and discards the agreements so far.
     pub(crate) fn postpone(&mut self) {
-        self.idle_ticks = 0;
+        (self.calm_ticks, self.offer) = (0, None);
+        self.restart_idle_period();
+    }
+
+    fn restart_idle_period(&mut self) {
+        (self.idle_ticks, self.is_offering) = (0, false);
         self.watches.clear();
     }
 
@@ -124,10 +140,15 @@ impl PeerState {
     /// Runs before the tick of a peer that is awake, and may put it to sleep. `has_backlog`: other peers are queued.
     pub(crate) fn tick_hibernation(&mut self, ctx: &ShardContext, has_backlog: bool) {
         self.lease.age();
+        self.review_promise(ctx);
         let last_index = self.raft.last_index();
-        if std::mem::replace(&mut self.hibernation.last_index, last_index) != last_index || self.is_busy() {
+        let entries = std::mem::replace(&mut self.hibernation.last_index, last_index).abs_diff(last_index);
+        if entries > CALM_ENTRIES_MAX || self.lease.is_in_use() || self.has_work_besides_proposals() {
             self.hibernation.postpone();
+        } else if entries > 0 || self.has_work() {
+            self.hibernation.restart_idle_period();
         }
+        self.hibernation.calm_ticks = self.hibernation.calm_ticks.saturating_add(1);
         self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
         let idle_timeouts = self.hibernation.idle_ticks / ctx.config.raft.election_ticks;
         if self.hibernation.was_asked {
@@ -135,9 +156,29 @@ impl PeerState {
         }
         if self.role.leader.is_none() && has_backlog && idle_timeouts >= SEARCH_TIMEOUTS {
             self.hibernation.queue();
-        } else if ctx.config.hibernates && self.is_leader() && idle_timeouts >= IDLE_TIMEOUTS {
-            self.seek_agreement(ctx);
+        } else if ctx.config.hibernates && self.is_leader() {
+            let offer_ticks = OFFER_TICKS + ctx.config.distance_ticks(self.replication.round_trip);
+            self.hibernation.is_offering = self.is_calm(ctx) && self.hibernation.idle_ticks <= offer_ticks;
+            if self.hibernation.is_offering || idle_timeouts >= IDLE_TIMEOUTS {
+                self.seek_agreement(ctx);
+            }
+        } else {
+            self.follow_offer(ctx);
         }
+    }
+
+    /// Returns whether this replicated region has had nothing but occasional data writes for an idle period.
+    fn is_calm(&self, ctx: &ShardContext) -> bool {
+        self.hibernation.calm_ticks >= IDLE_TIMEOUTS * ctx.config.raft.election_ticks
+            && self.meta.region.peers.len() > 1
+            && ctx.resources.version_gate.is_open()
+    }
+
+    /// Returns whether the write that has just woken this leader is in flight. A heartbeat could not commit it yet.
+    pub(crate) fn delays_heartbeat(&self, ctx: &ShardContext) -> bool {
+        self.hibernation.is_offering
+            && !self.proposals.waiting.is_empty()
+            && executor::now().since(self.hibernation.woken_at) < ctx.config.tick / 2
     }
 
     /// Returns whether the peer has work, or serves reads under its lease.
@@ -152,9 +193,12 @@ impl PeerState {
 
     /// Returns whether the peer has work that needs ticks. This must depend on no state that changes behind `&self`.
     fn has_work(&self) -> bool {
+        !self.proposals.waiting.is_empty() || self.has_work_besides_proposals()
+    }
+
+    fn has_work_besides_proposals(&self) -> bool {
         let now = executor::now();
         self.phase != Phase::Serving
-            || !self.proposals.waiting.is_empty()
             || self.is_merging()
             || !self.merging.parked.is_empty()
             || self.imports.paused.is_some()
@@ -248,7 +292,8 @@ impl PeerState {
         self.raft.handle(RaftInput::Resume { silent_ticks });
         (self.hibernation.state, self.hibernation.woken_at) = (Wakefulness::Awake, now);
         self.hibernation.postpone();
-        silent_ticks >= ctx.config.raft.election_ticks + ctx.config.raft.election_delay_ticks
+        self.review_promise(ctx);
+        silent_ticks >= ctx.config.raft.election_ticks + ctx.config.raft.election_delay_ticks && self.may_vote(now)
     }
 
     /// Returns the ticks for which neither a message nor a beacon has come from the leader.

@@ -5,6 +5,9 @@
 //! from *sending* the request, less a margin for clock drift. Concurrent reads share one request. While a leader is
 //! being read, it sends such requests ahead of time, so that its lease does not lapse.
 //!
+//! Usually the [promises](super::promise) of a quorum extend the lease instead. Reads then send nothing, and leave the
+//! region asleep.
+//!
 //! The lease is checked before a read and not again after it. The reader takes its engine snapshot without an await in
 //! between, so the snapshot is at least as new as the region was at the check, even if the process is paused. The check
 //! lies between the client's request and the response, which makes the read linearizable. A read without a lease gets
@@ -41,8 +44,12 @@ const RENEW_TICKS: u32 = 10;
 /// A peer's lease, and the reads that wait for one.
 #[derive(Default)]
 pub(crate) struct Lease {
-    /// When the last confirmed ReadIndex request was sent.
-    start: Option<Clocks>,
+    /// When the last confirmed ReadIndex request, or renewal of promises, was sent.
+    start: Cell<Option<Clocks>>,
+    /// Promises extend the lease in time, so it need not be renewed ahead.
+    is_promised: Cell<bool>,
+    /// The term and index of the last proposal that is not a data write.
+    pub(crate) last_admin: Option<Box<(u64, u64)>>,
     /// A leader transfer was started in this term. `MsgTimeoutNow` may arrive at any time, so no lease starts.
     transfer_started: bool,
     /// Remaining ticks for which the lease is renewed ahead.
@@ -64,7 +71,7 @@ sparse!(WaitingReads);
 impl Lease {
     /// Returns whether the lease is valid now.
     pub(crate) fn is_valid(&self, config: &ShardConfig) -> bool {
-        let Some(start) = self.start else { return false };
+        let Some(start) = self.start.get() else { return false };
         assert!(!self.transfer_started, "a leader has no lease after it has started a transfer");
         let (now, limit) = (executor::clocks(), lease_duration(config));
         if config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
@@ -73,9 +80,17 @@ impl Lease {
         now.within(limit, start)
     }
 
-    /// Records a client's read, after which the lease is renewed ahead for a while.
+    /// Records a client's read, after which the lease is renewed ahead for a while, unless promises extend it.
     pub(crate) fn record_read(&self) {
-        self.renew_ticks.set(RENEW_TICKS);
+        if !self.is_promised.get() {
+            self.renew_ticks.set(RENEW_TICKS);
+        }
+    }
+
+    fn extend(&self, start: Clocks) {
+        if self.start.get().is_none_or(|current| current.boottime < start.boottime) {
+            self.start.set(Some(start));
+        }
     }
 
     /// Returns whether clients have read recently.
@@ -101,7 +116,7 @@ impl Lease {
 
     /// Ends the lease and fails all waiting reads.
     pub(crate) fn fail_reads(&mut self, error: &RegionError) {
-        self.start = None;
+        self.revoke();
         let reads = &mut *self.reads;
         let pending = reads.pending.take().into_iter().flat_map(|request| request.readers);
         let awaiting_apply = reads.awaiting_apply.drain(..).map(|(_, reader)| reader);
@@ -120,13 +135,14 @@ impl Lease {
 
     /// Ends the lease, for example after a conf change, which may change the quorum.
     pub(crate) fn revoke(&mut self) {
-        self.start = None;
+        self.start.set(None);
+        self.is_promised.set(false);
     }
 
     /// Ends the lease for the rest of the term. The transferee does not wait for it to expire, and may campaign late.
     /// If the transfer fails, every read in this term needs a ReadIndex round.
     pub(crate) fn start_transfer(&mut self) {
-        self.start = None;
+        self.revoke();
         self.transfer_started = true;
     }
 
@@ -191,8 +207,25 @@ pub(crate) fn no_vote_period(config: &ShardConfig) -> Duration {
 
 impl PeerState {
     /// Returns whether this leader may serve a local read now.
-    pub(crate) fn may_read(&self, config: &ShardConfig) -> bool {
-        (self.raft.is_sole_voter() || self.lease.is_valid(config)) && self.raft.has_caught_up_with_follower_reads()
+    pub(crate) fn may_read(&self, ctx: &ShardContext) -> bool {
+        (self.raft.is_sole_voter() || self.lease.is_valid(&ctx.config) || self.extend_by_promises(ctx))
+            && self.raft.has_caught_up_with_follower_reads()
+    }
+
+    /// Extends the lease as far as promises support it. Returns whether they support it now.
+    fn extend_by_promises(&self, ctx: &ShardContext) -> bool {
+        let (lease, length) = (&self.lease, lease_duration(&ctx.config));
+        let leads = self.can_serve() && self.raft.is_leader() && self.raft.term() == self.role.term;
+        // Followers may apply a split or a merge first. Their promises do not cover the region that gets the keys.
+        let is_settled =
+            lease.last_admin.as_deref() <= Some(&(self.role.term, self.meta.applied_index)) && !self.is_merging();
+        let may_extend = leads && is_settled && !lease.transfer_started && self.may_promise();
+        let start = may_extend.then(|| self.promised_since(ctx)).flatten();
+        let start = start.filter(|start| executor::clocks().within(length, *start));
+        // A renewal waits up to a tick for the beacon that confirms it, and must last until the next one.
+        let round_trip = ctx.links.borrow().quorum_round_trip(&self.meta.region);
+        lease.is_promised.set(start.is_some() && round_trip + ctx.config.tick * 9 / 4 < length);
+        start.inspect(|start| lease.extend(*start)).is_some()
     }
 
     /// Returns whether a lease in use has run for a third of its length. The rest covers a tick and a round trip.
@@ -202,7 +235,8 @@ impl PeerState {
             && self.can_serve()
             && !self.lease.transfer_started
             && !self.raft.is_sole_voter()
-            && !self.lease.start.is_some_and(is_fresh)
+            && !self.lease.is_promised.get()
+            && !self.lease.start.get().is_some_and(is_fresh)
     }
 
     /// Sends one ReadIndex request for all queued reads or to renew the lease, unless an earlier request is pending and
@@ -243,8 +277,9 @@ impl PeerState {
         if self.lease.is_idle() && !self.lease.is_in_use() {
             return;
         }
+        self.extend_by_promises(ctx);
         if ctx.config.is_injected(InjectedBug::LeaseRenewedWithoutQuorum) && self.is_renewal_due(&ctx.config) {
-            self.lease.start = Some(executor::clocks());
+            self.lease.start.set(Some(executor::clocks()));
         }
         let now = executor::now();
         let interval = RESEND_TICKS * ctx.config.tick + 2 * self.replication.round_trip;
@@ -289,7 +324,7 @@ impl PeerState {
         if let Some(request) = self.lease.reads.pending.take_if(|request| is_ready(request)) {
             if self.is_leader() && !self.lease.transfer_started {
                 let counts_from_response = ctx.config.is_injected(InjectedBug::LeaseStartsAtResponse);
-                self.lease.start = Some(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
+                self.lease.extend(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
             }
             for reader in request.readers {
                 let _ = reader.send(Ok(applied));

@@ -153,10 +153,11 @@ impl PeerState {
         after_log: bool,
         ready: &mut ReadyBatch,
     ) {
-        let envelopes = messages.iter().filter_map(|message| self.envelope(message));
+        let envelopes = messages.iter().filter_map(|message| Some((message.msg_type(), self.envelope(message)?)));
         let disk_usage = ctx.disk().to_wire() as i32;
-        for (to, envelope) in envelopes {
-            let envelope = raft_serverpb::RaftMessage { disk_usage, ..envelope };
+        for (kind, (to, envelope)) in envelopes {
+            let extra_ctx = self.with_heartbeat_context(ctx, kind, envelope.extra_ctx);
+            let envelope = raft_serverpb::RaftMessage { disk_usage, extra_ctx, ..envelope };
             if after_log && !is_sent_early(&ctx.config, &envelope) {
                 ready.after_log().messages.push((to, envelope));
             } else {

@@ -16,6 +16,7 @@ pub(crate) mod messages;
 pub(crate) mod meta;
 pub(crate) mod migration_permit;
 pub(crate) mod pessimistic_locks;
+mod promise;
 pub(crate) mod proposal;
 pub(crate) mod quorum;
 pub(crate) mod repair;

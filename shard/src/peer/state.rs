@@ -26,7 +26,7 @@ use crate::peer::report::Traffic;
 use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::stats::{PeerChecks, PeerGcState};
 use crate::peer::undecided::StalledProposals;
-use crate::types::{LoadCounter, RegionError, RegionHash};
+use crate::types::{LoadCounter, Promise, RegionError, RegionHash};
 
 /// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
 /// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.
@@ -80,8 +80,11 @@ pub(crate) struct RoleState {
     pub(crate) readable: bool,
     /// When the peer last received a leader's message, or last reported that it has no leader.
     pub(crate) leader_seen_at: Instant,
-    /// Until then the peer votes only in leader transfers, because it may have confirmed a lease before it migrated.
+    /// Until then the peer votes only in leader transfers, because a lease may rest on its withdrawn promise, or on its
+    /// responses before it migrated.
     pub(crate) no_vote_until: Instant,
+    /// While it is set, this follower votes only in leader transfers.
+    pub(super) promise: Option<Box<Promise>>,
     /// Ticks until the peer requests the leadership, as a former leader does after its migration; 0 for never.
     pub(crate) reclaim_ticks: u32,
 }
@@ -116,7 +119,7 @@ pub(crate) struct ReadState {
     /// Counts range deletions, which remove locks without waking their waiters.
     pub(crate) range_deletions: u64,
     /// The other regions that the last split produced, for EpochNotMatch responses to the pre-split epoch.
-    pub(super) split_off: Vec<metapb::Region>,
+    pub(super) split_off: Box<[metapb::Region]>,
 }
 
 /// The peer's knowledge of the other peers, beyond Raft's progress.
@@ -124,7 +127,7 @@ pub(crate) struct ReadState {
 pub(crate) struct Replication {
     pub(crate) contacts: Contacts,
     /// For each follower that is sent a snapshot, the earliest time for the next one.
-    pub(crate) snapshots: BTreeMap<u64, Instant>,
+    pub(crate) snapshots: Sparse<BTreeMap<u64, Instant>>,
     /// The number of pending peers in the last report to PD.
     pub(crate) reported_pending: usize,
     pub(crate) lag: Sparse<Lag>,
@@ -200,6 +203,7 @@ pub(crate) struct MergeProgress {
     pub(crate) committing: bool,
 }
 
+sparse!(BTreeMap<u64, Instant>);
 sparse!(Consistency);
 sparse!(Lag);
 sparse!(LowSpace);

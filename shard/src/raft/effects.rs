@@ -81,6 +81,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
                 peer.replication.snapshots.clear();
                 peer.replication.lag = Default::default();
                 peer.hibernation.reset();
+                peer.review_promise(&shard.ctx);
                 peer.send_permit_release(&shard.ctx);
             }
             peer.role.readable |= shard.ctx.config.is_injected(InjectedBug::NewLeaderReadsBeforeApply);

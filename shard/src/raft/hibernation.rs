@@ -49,7 +49,8 @@ pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut Peer
 fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let ctx = &shard.ctx;
     let pace = shard.needs_ticks().then_some(skipped_ticks);
-    let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), pace, &ctx.config, executor::now());
+    let clocks = ctx.resources.version_gate.is_open().then(executor::clocks);
+    let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), pace, &ctx.config, (executor::now(), clocks));
     for (store, beacon) in tick.beacons {
         ctx.transport.send_raft(store, RaftMessage { disk_usage: ctx.disk().to_wire() as i32, ..beacon });
     }
@@ -59,6 +60,9 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let may_be_removed = tick.was_hung && links.has_membership_changed(&earlier);
     if earlier.generation == links.generation && !may_be_removed {
         return;
+    }
+    if may_be_removed {
+        shard.peers.borrow_mut().values_mut().for_each(|peer| peer.hibernation.offer = None);
     }
     links.disk_usages().for_each(|(store, usage)| shard.full_stores.record(store, usage));
     let (_, queued_before) = shard.peers.wakeups.counts();

@@ -10,7 +10,7 @@ use raftstore::eraftpb::{Message, MessageType};
 
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::raft::hibernation::step_extra;
-use crate::state::{LifecycleInput, PeerInput, Shard, wake};
+use crate::state::{LifecycleInput, PeerInput, Shard, wake, wake_briefly};
 use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add, busy};
 
 /// Proposes `body` to Raft, and registers `replies` to wait for its entry. Fails them if the peer is not serving.
@@ -32,8 +32,8 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
             Some(busy("the region is ingesting an import"))
         }
         Some(peer) => {
-            let now = executor::now();
-
+            let (now, is_write) = (executor::now(), matches!(body, Proposal::Write { .. }));
+            wake_briefly(shard, peer);
             let is_import = matches!(body, Proposal::Import(_));
             let is_admin = is_import || matches!(body, Proposal::Admin(_));
             let (id, index) = (ready.next_request_id(), peer.raft.last_index() + 1);
@@ -48,6 +48,10 @@ pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, repl
                 }
             });
             let term = (peer.raft.last_index() == index).then(|| peer.raft.hard_state().term);
+            if term.is_some() && !is_write {
+                peer.lease.last_admin = Some(Box::new((peer.raft.term(), index)));
+                peer.hibernation.postpone();
+            }
             if let Some(term) = term.filter(|_| is_import) {
                 peer.imports.last_proposed = (term, index);
             }
@@ -74,7 +78,10 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     let repair_ticks = ctx.config.raft.election_ticks * u32::from(peer.is_under_repair() && !peer.is_leader());
     peer.raft
         .set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + slow_leader_ticks + repair_ticks);
-    peer.raft.handle(RaftInput::Tick);
+    if !peer.delays_heartbeat(ctx) {
+        peer.raft.handle(RaftInput::Tick);
+    }
+    peer.review_promise(ctx);
     ready.mark_dirty(peer.meta.region_id());
     if peer.role.reclaim_ticks > 0 {
         peer.tick_reclaim(ctx);
@@ -156,6 +163,10 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if is_from_leader && message.term >= peer.role.term {
         peer.role.leader_seen_at = executor::now();
     }
+    if is_from_leader {
+        wake_briefly(shard, peer);
+        peer.hibernation.offer = None;
+    }
     // Responses to a leader's last heartbeats arrive after it has begun to hibernate.
     if message.msg_type() != MessageType::MsgHeartbeatResponse {
         wake(shard, peer);
@@ -202,12 +213,18 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         MessageType::MsgTimeoutNow => {
             !peer.imports.is_stranded() && peer.allows_transfer(&shard.ctx, peer.health_of(from.id), peer.health())
         }
-        _ if is_vote => executor::now() >= peer.role.no_vote_until || raftstore::is_transfer(&message),
+        // A peer that wins a pre-vote goes on to vote for itself.
+        MessageType::MsgRequestPreVoteResponse => peer.may_vote(executor::now()),
+        _ if is_vote => peer.may_vote(executor::now()) || raftstore::is_transfer(&message),
         _ => true,
     };
     if !should_step {
         return;
     }
+    let is_heartbeat = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse);
     peer.raft.handle(RaftInput::Step(message));
+    if is_heartbeat {
+        peer.step_heartbeat_context(&shard.ctx, from, &envelope.extra_ctx);
+    }
     ready.mark_dirty(region);
 }

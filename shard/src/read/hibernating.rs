@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use base::{PeerId, RegionId, StoreId};
+use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
 use crate::peer::{PeerState, Phase, is_quorum};
@@ -12,7 +13,7 @@ use crate::state::Shard;
 pub struct HibernatingLeader {
     /// The region.
     pub region: Arc<metapb::Region>,
-    /// The leader, its applied index and its last resolved timestamp, for CheckLeader.
+    /// The leader, its applied index and its resolved timestamp, for CheckLeader.
     pub info: kvrpcpb::LeaderInfo,
     /// The followers that are live.
     pub followers: Vec<(PeerId, StoreId)>,
@@ -69,7 +70,8 @@ pub fn set_lock_free(shard: &Shard, region: RegionId, applied_index: u64) {
 }
 
 /// Returns the leader of `region` if it hibernates and is known to have no prewrite locks. Its whole log is applied.
-pub fn hibernating_leader(shard: &Shard, region: RegionId) -> Option<HibernatingLeader> {
+/// With a lease it announces `fresh` as resolved, so the caller must raise `max_ts` and check the memory locks at once.
+pub fn hibernating_leader(shard: &Shard, region: RegionId, fresh: TimeStamp) -> Option<HibernatingLeader> {
     let peers = shard.peers.borrow();
     let peer = peers.get(&region)?;
     let applied_index = peer.raft.last_index();
@@ -77,12 +79,13 @@ pub fn hibernating_leader(shard: &Shard, region: RegionId) -> Option<Hibernating
     if peer.hibernation.is_awake() || !is_serving || peer.hibernation.lock_free_index != Some(applied_index) {
         return None;
     }
+    let resolved = if peer.may_read(&shard.ctx) { fresh } else { peer.resolved_ts().unwrap_or_default() };
     let info = kvrpcpb::LeaderInfo {
         region_id: region.0,
         peer_id: peer.meta.peer.id,
         term: peer.role.term,
         region_epoch: peer.meta.region.region_epoch,
-        read_state: Some(kvrpcpb::ReadState { applied_index, safe_ts: peer.resolved_ts().unwrap_or_default().0 }),
+        read_state: Some(kvrpcpb::ReadState { applied_index, safe_ts: resolved.0 }),
     };
     let followers = peer.live_followers(&shard.ctx.links());
     peer.raft.is_leader().then(|| HibernatingLeader { region: peer.meta.region.clone(), info, followers })

@@ -28,14 +28,15 @@ pub async fn confirm_leadership(shard: &Shard, region: RegionId) -> Result<(), R
 /// Returns whether [`wait_for_lease`] would wait. Counts as a read, for which the lease is renewed ahead.
 pub fn lacks_lease(shard: &Shard, region: RegionId) -> bool {
     let Ok(peer) = shard.peers.find(region) else { return false };
+    let must_wait = needs_read_index(shard, &peer);
     if peer.is_leader() {
         peer.lease.record_read();
     }
-    needs_read_index(shard, &peer)
+    must_wait
 }
 
 fn needs_read_index(shard: &Shard, peer: &PeerState) -> bool {
-    peer.can_serve() && !peer.may_read(&shard.ctx.config) && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
+    peer.can_serve() && !peer.may_read(&shard.ctx) && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
 }
 
 /// Gets a read index from the leader and waits until the local peer has applied it.

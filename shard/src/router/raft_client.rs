@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use base::{ClusterId, PeerId, RegionId, StoreId};
@@ -91,6 +91,7 @@ struct Inner {
     on_removed: OnRemoved,
     channels: net::ChannelConfig,
     faults: Option<MessageFaults>,
+    muted_store: Option<Arc<AtomicU64>>,
     /// An injected bug: control messages use the data connection.
     is_all_data: bool,
     /// Limit for the appends queued for one store.
@@ -162,6 +163,7 @@ impl RaftClient {
             on_removed,
             channels,
             faults: config.message_faults,
+            muted_store: config.muted_store.clone(),
             is_all_data: config.is_injected(InjectedBug::HeartbeatsQueuedBehindEntries),
             store_bytes_max,
             total_bytes_max: config.raft_queue_bytes.max(store_bytes_max),
@@ -183,7 +185,7 @@ impl RaftClient {
 
 impl Transport for RaftClient {
     fn send_raft(&self, to: StoreId, message: RaftMessage) {
-        let Some(inner) = &self.0 else { return };
+        let Some(inner) = self.0.as_ref().filter(|inner| !inner.is_muted(&message)) else { return };
         match inner.faults {
             None => inner.queue(to, message),
             Some(faults) => inner.queue_faulty(to, message, faults),
@@ -218,6 +220,11 @@ impl Transport for RaftClient {
 }
 
 impl Inner {
+    fn is_muted(&self, message: &RaftMessage) -> bool {
+        let Some(store) = self.muted_store.as_ref().filter(|_| message.region_id != 0) else { return false };
+        message.from_peer.iter().chain(&message.to_peer).any(|peer| peer.store_id == store.load(Ordering::Relaxed))
+    }
+
     fn queue(self: &Rc<Self>, to: StoreId, message: RaftMessage) {
         let traffic = if self.is_all_data || is_append(&message) { Traffic::Data } else { Traffic::Control };
         let connections = self.connections(to);

@@ -7,6 +7,7 @@ use base::{RegionId, ShardId};
 use mvcc::txn::key::TS_BYTES;
 use raftstore::command::{CfName, WriteOp};
 
+use crate::state::check_lists::Check;
 use crate::state::peer_table::PeerTable;
 use crate::types::{Load, PeerLoad};
 
@@ -108,11 +109,13 @@ impl LoadTracker {
 
     fn collect(&self, peers: &PeerTable) {
         let (mut round, mut unreported) = (self.round.borrow_mut(), self.unreported.borrow_mut());
-        let active = peers.take_loaded();
+        let (active, checks) = (peers.take_loaded(), &peers.checks);
         let mut peers = peers.borrow_mut();
         for region in active {
             let Some(peer) = peers.get_mut(&region) else { continue };
             let load = peer.activity.load.take();
+            // Reads leave a peer asleep.
+            checks.keep(Check::Report, region);
             peer.activity.traffic.reads += load.reads;
             peer.activity.traffic.writes += load.writes;
             *round.entry(region).or_default() += load;

@@ -42,5 +42,5 @@ pub(crate) use range_plan::{PlanSnapshot, RangePlan};
 pub(crate) use read_cache::RegionRead;
 pub(crate) use run_state::{Background, RunState};
 pub(crate) use shard::{Environment, Shard, WRITE_PAUSE_MAX};
-pub(crate) use wakeups::{keep_awake, request_wake, wake};
+pub(crate) use wakeups::{keep_awake, request_wake, wake, wake_briefly};
 pub(crate) use write::{split_into_entries, write_cost};

@@ -94,6 +94,15 @@ pub(crate) fn wake(shard: &Shard, peer: &mut PeerState) -> bool {
     has_lost_leader
 }
 
+/// Wakes `peer` for replication alone, after which it may hibernate again without an idle period.
+pub(crate) fn wake_briefly(shard: &Shard, peer: &mut PeerState) {
+    let was_hibernating = peer.hibernation.state == Wakefulness::Hibernating;
+    wake(shard, peer);
+    if was_hibernating {
+        peer.hibernation.calm_ticks = u32::MAX;
+    }
+}
+
 /// Wakes the peer of `region` and restarts its idle period, for a task that depends on heartbeats.
 pub(crate) fn keep_awake(shard: &Shard, region: RegionId) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {

@@ -1,5 +1,7 @@
 //! Shard configuration and the reasons for its defaults.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use base::TokenBucket;
@@ -161,6 +163,8 @@ pub struct ShardConfig {
     pub halts_on_divergence: bool,
     /// For tests: faults to inject into outgoing Raft messages.
     pub message_faults: Option<MessageFaults>,
+    /// For tests: the id of a store to and from which only beacons are sent.
+    pub muted_store: Option<Arc<AtomicU64>>,
     /// For tests: a bug to inject, which the test must detect.
     pub injected_bug: Option<InjectedBug>,
 }

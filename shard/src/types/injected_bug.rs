@@ -179,6 +179,10 @@ pub enum InjectedBug {
     DestroyedPeerRegistered,
     /// A split and a snapshot may both create the same peer.
     PeerCreatedTwice,
+    /// A follower withdraws its promise without telling its leader's store.
+    WithdrawalNotSent,
+    /// A follower that withdraws its promise does not wait for the lease that rests on it.
+    WithdrawalIgnoresLease,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

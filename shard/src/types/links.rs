@@ -7,6 +7,8 @@ use base::{Instant, StoreId};
 use proto::{disk_usage, metapb};
 use raftstore::RoundTrip;
 
+use crate::types::promises::Promises;
+
 /// A shard that has missed at most this many beacons counts as heard just now.
 const RECENT_ROUNDS: u32 = 2;
 
@@ -58,6 +60,7 @@ pub(super) struct Link {
     pub(super) membership_changes: u32,
     /// Indexed by shard id.
     pub(super) shards: Vec<RemoteShard>,
+    pub(super) promises: Promises,
 }
 
 /// The links to all known stores.
@@ -71,6 +74,10 @@ pub(crate) struct Links {
 impl Links {
     pub(crate) fn shard(&self, store: StoreId, shard: u32) -> Option<&RemoteShard> {
         self.stores.get(&store)?.shards.get(shard as usize)
+    }
+
+    pub(crate) fn promises(&self, store: StoreId) -> Option<&Promises> {
+        self.stores.get(&store).map(|link| &link.promises)
     }
 
     /// Returns whether any shard of `store` is live. That is never so for a release without beacons.
@@ -111,6 +118,15 @@ impl Links {
     pub(crate) fn round_trip(&self, region: &metapb::Region) -> Duration {
         let links = region.peers.iter().filter_map(|peer| self.stores.get(&StoreId(peer.store_id)));
         links.map(|link| link.round_trip.estimate()).max().unwrap_or_default()
+    }
+
+    /// Returns the round trip within which a quorum of `region` responds.
+    pub(crate) fn quorum_round_trip(&self, region: &metapb::Region) -> Duration {
+        let to = |peer: &metapb::Peer| {
+            self.stores.get(&StoreId(peer.store_id)).map(|link| link.round_trip.estimate()).unwrap_or_default()
+        };
+        let suffices = |limit: &Duration| raftstore::membership::has_quorum(region, |peer| to(peer) <= *limit);
+        region.peers.iter().map(to).filter(suffices).min().unwrap_or_default()
     }
 
     /// Returns the disk usage of each store that has sent a beacon.

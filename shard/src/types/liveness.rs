@@ -4,27 +4,31 @@
 //! A remote shard is live while beacons arrive, report that its Raft loop turns, and confirm that their sender hears
 //! this node. Silence is counted in rounds, so a pause of this node does not look like the loss of the others.
 //!
-//! Beacons decide only when peers wake up. No lease depends on them.
+//! Liveness decides only when peers wake up. Leases rest on the [promises](super::promises) that beacons also carry.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base::{Instant, ShardId, StoreId};
+use executor::Clocks;
 use prost::Message as _;
 use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 
 use crate::types::config::ShardConfig;
 use crate::types::links::{Link, Links, RemoteShard, Session};
+use crate::types::promises::{Renewal, Update};
 
 /// Limits on what beacons can make a node remember.
 const STORES_MAX: usize = 4096;
-const SHARDS_MAX: usize = 1024;
+pub(super) const SHARDS_MAX: usize = 1024;
 const SKIPPED_TICKS_MAX: u32 = 1024;
 /// A store that is silent for this many rounds may be gone, or run a release without beacons. It gets one beacon per
 /// [`PROBE_ROUNDS`].
 const ABANDON_ROUNDS: u32 = 600;
 const PROBE_ROUNDS: u32 = 50;
+/// A shard's promises are renewed in this many rounds after its last tick. Two rounds may fall between two ticks.
+const RENEWING_ROUNDS: u32 = 2;
 
 /// The `extra_ctx` of a `RaftMessage` for region 0.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -50,6 +54,9 @@ struct Beacon {
     /// Counts the conf changes and merges that the sender has applied in regions with a peer on the recipient.
     #[prost(uint32, tag = "7")]
     membership_changes: u32,
+    /// Absent unless the sender hears the recipient, and all stores are upgraded.
+    #[prost(message, optional, tag = "8")]
+    promises: Option<Update>,
 }
 
 /// A node's side of the beacons, shared by its shards.
@@ -112,13 +119,13 @@ impl Liveness {
     }
 
     /// Records a tick of a shard of `store`, and runs a round if one is due. `skipped_ticks` is the number that its
-    /// awake peers skip, or `None` if it has no replicated region.
+    /// awake peers skip, or `None` if it has no replicated region. Without `clocks`, no promises are renewed.
     pub(crate) fn tick(
         &self,
         (store, shard): (StoreId, ShardId),
         skipped_ticks: Option<u32>,
         config: &ShardConfig,
-        now: Instant,
+        (now, clocks): (Instant, Option<Clocks>),
     ) -> LivenessTick {
         let mut state = self.lock();
         let index = shard.0 as usize;
@@ -131,13 +138,15 @@ impl Liveness {
         local.missed_rounds = skipped_ticks.map(|_| 0);
         local.skipped_ticks = skipped_ticks.unwrap_or(0);
         let is_due = now >= state.next_round && !state.links.stores.is_empty();
-        let beacons = if is_due { state.run_round(store, config, now) } else { Vec::new() };
+        let beacons = if is_due { state.run_round(store, config, now, clocks) } else { Vec::new() };
         LivenessTick { links: state.published.clone(), beacons, was_hung }
     }
 
     /// Handles a message for region 0. Ignores it unless it is a beacon.
     pub(crate) fn receive(&self, message: &RaftMessage, now: Instant) {
-        let (Some(from), Ok(beacon)) = (message.from_peer, Beacon::decode(message.extra_ctx.clone())) else { return };
+        let (Some(from), Ok(mut beacon)) = (message.from_peer, Beacon::decode(message.extra_ctx.clone())) else {
+            return;
+        };
         if from.store_id == 0 || beacon.incarnation == 0 || beacon.epochs.len() > SHARDS_MAX {
             return;
         }
@@ -146,12 +155,18 @@ impl Liveness {
         if beacon.incarnation == link.incarnation && beacon.sent_nanos <= link.sent_nanos {
             return;
         }
+        if beacon.incarnation != link.incarnation {
+            link.promises.restart();
+        }
         (link.incarnation, link.sent_nanos) = (beacon.incarnation, beacon.sent_nanos);
         (link.received_at, link.silent_rounds) = (now, 0);
         link.skipped_ticks = beacon.skipped_ticks.min(SKIPPED_TICKS_MAX);
         let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
         if is_heard {
             link.round_trip.record(Duration::from_nanos(now.0.saturating_sub(beacon.echo_nanos)));
+        }
+        if let Some(update) = beacon.promises.take().filter(|_| is_heard) {
+            link.promises.receive(update, now);
         }
         let mut has_changed = std::mem::replace(&mut link.disk_usage, message.disk_usage()) != message.disk_usage();
         link.shards.resize(link.shards.len().max(beacon.epochs.len()), RemoteShard::default());
@@ -187,7 +202,13 @@ fn update_shard(shard: &mut RemoteShard, beacon: &Beacon, epoch: Option<u32>, no
 
 impl State {
     /// Counts a round of silence for all shards, publishes the links, and returns the beacons of store `own`.
-    fn run_round(&mut self, own: StoreId, config: &ShardConfig, now: Instant) -> Vec<(StoreId, RaftMessage)> {
+    fn run_round(
+        &mut self,
+        own: StoreId,
+        config: &ShardConfig,
+        now: Instant,
+        clocks: Option<Clocks>,
+    ) -> Vec<(StoreId, RaftMessage)> {
         // A little less than a tick, so that a shard whose ticks jitter runs every round.
         self.next_round = now + config.tick * 9 / 10;
         if self.incarnation == 0 {
@@ -199,6 +220,8 @@ impl State {
         };
         let epochs: Vec<u32> = self.shards.iter_mut().map(count_round).collect();
         let skipped_ticks = self.shards.iter().map(|shard| shard.skipped_ticks).max().unwrap_or(0);
+        let runs = |shard: &LocalShard| shard.missed_rounds.is_some_and(|missed| missed <= RENEWING_ROUNDS);
+        let renewal = clocks.map(|clocks| Renewal::new(clocks, self.shards.iter().map(runs).collect()));
         let mut beacons = Vec::new();
         for (store, link) in &mut self.links.stores {
             let extra_rounds = config.raft.election_delay_ticks + config.distance_ticks(link.round_trip.estimate());
@@ -210,14 +233,16 @@ impl State {
                 self.links.generation += u64::from(!shard.is_live);
             }
             if link.silent_rounds < ABANDON_ROUNDS || link.silent_rounds.is_multiple_of(PROBE_ROUNDS) {
+                let is_heard = link.silent_rounds <= rounds_max;
                 let beacon = Beacon {
                     incarnation: self.incarnation,
                     epochs: epochs.clone(),
                     sent_nanos: now.0,
-                    heard_incarnation: if link.silent_rounds <= rounds_max { link.incarnation } else { 0 },
+                    heard_incarnation: if is_heard { link.incarnation } else { 0 },
                     echo_nanos: link.sent_nanos.saturating_add(now.0.saturating_sub(link.received_at.0)),
                     skipped_ticks,
                     membership_changes: link.membership_changes,
+                    promises: renewal.clone().filter(|_| is_heard).map(|renewal| link.promises.update(renewal)),
                 };
                 beacons.push((*store, envelope(own, *store, &beacon)));
             }

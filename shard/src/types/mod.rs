@@ -18,6 +18,7 @@ pub(crate) mod metrics;
 pub(crate) mod operator;
 pub(crate) mod overload;
 pub(crate) mod peer_registry;
+pub(crate) mod promises;
 pub(crate) mod range_index;
 pub(crate) mod ready;
 pub(crate) mod records;
@@ -41,6 +42,7 @@ pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfi
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
 pub(crate) use peer_registry::{PeerRegistry, Presence};
+pub(crate) use promises::{Promise, PromiseRecord};
 pub(crate) use range_index::RangeIndex;
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};
 pub(crate) use records::{

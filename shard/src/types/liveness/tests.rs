@@ -30,7 +30,8 @@ impl Pair {
         let config = ShardConfig::default();
         for _ in 0..10 {
             self.now = self.now + config.tick;
-            let tick = |node: &Liveness, store, shard| node.tick((store, ShardId(shard)), Some(0), &config, self.now);
+            let tick =
+                |node: &Liveness, store, shard| node.tick((store, ShardId(shard)), Some(0), &config, (self.now, None));
             let sent = tick(&self.first, FIRST, 0).beacons;
             let returned: Vec<_> = (0..shards).flat_map(|shard| tick(&self.second, SECOND, shard).beacons).collect();
             for (node, beacons, arrive) in [(&self.second, sent, there), (&self.first, returned, back)] {

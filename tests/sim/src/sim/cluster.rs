@@ -66,6 +66,8 @@ pub struct Cluster {
     pub(super) replicas: u64,
     /// The operations that clients must not start for now. Shared with [`History::blocked`].
     pub(super) blocked: Rc<Cell<Blocked>>,
+    /// The store that exchanges only beacons with the others, or 0.
+    pub(super) muted_store: Arc<AtomicU64>,
     pub(super) faults: u64,
     restarts: u64,
     /// When the last paused node resumes.
@@ -126,6 +128,7 @@ impl Cluster {
             peer_history: RefCell::default(),
             replicas,
             blocked: Rc::default(),
+            muted_store: Arc::default(),
             faults: 0,
             restarts: 0,
             paused_until: Instant(0),
@@ -396,6 +399,7 @@ impl Cluster {
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();
+        config.shard.muted_store = Some(self.muted_store.clone());
         config.labels.extend(self.plan.rules.then(|| ("node".to_owned(), index.to_string())));
         config.seed = self.prng.next_u64();
         let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };

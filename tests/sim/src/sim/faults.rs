@@ -57,7 +57,7 @@ pub enum Fault {
     /// A node's blocking pool is slow to start jobs, so disk reads stall.
     SlowBlockingPool,
     /// The only follower that confirms the leader's lease restarts while the lease lasts. See `multi_step_faults.rs`
-    /// for this and the next eight faults.
+    /// for this and the next nine faults.
     RestartDuringPartition,
     /// The leader is isolated until another peer is elected.
     IsolateLeader,
@@ -75,6 +75,8 @@ pub enum Fault {
     TransferAndBack,
     /// The leader receives no messages, but its own are delivered.
     LeaderInboundPartition,
+    /// The leader's node exchanges beacons with the others, but no messages of its regions.
+    MutedLeader,
     /// A PD member's disk stalls or is slow. See `partial_failures.rs` for this and all that follow.
     PdDiskStall,
     /// A PD member is added, removed or replaced.
@@ -98,7 +100,7 @@ const fn weights(fault: Fault, [any, leaders, crashes, membership]: [u64; 4]) ->
     FaultWeights { fault, any, leaders, crashes, membership, needs_several_nodes: !suits_one_node }
 }
 
-const WEIGHTS: [FaultWeights; 32] = [
+const WEIGHTS: [FaultWeights; 33] = [
     weights(Fault::Kill, [5, 1, 8, 4]),
     weights(Fault::KillMany, [2, 0, 8, 2]),
     weights(Fault::Stop, [1, 1, 1, 1]),
@@ -125,6 +127,7 @@ const WEIGHTS: [FaultWeights; 32] = [
     weights(Fault::TransferAndBack, [1, 6, 0, 0]),
     weights(Fault::IsolateLeader, [1, 3, 0, 0]),
     weights(Fault::LeaderInboundPartition, [1, 3, 0, 0]),
+    weights(Fault::MutedLeader, [2, 3, 0, 1]),
     weights(Fault::PdDiskStall, [2, 0, 2, 1]),
     weights(Fault::PdMembers, [2, 0, 2, 2]),
     weights(Fault::PdPartition, [2, 2, 0, 2]),
@@ -269,6 +272,7 @@ impl Cluster {
                 self.sim.slow_pool(node, Duration::ZERO);
             }
             Fault::RestartDuringPartition => self.restart_during_partition(),
+            Fault::MutedLeader => self.mute_leader(),
             Fault::IsolateLeader => self.isolate_leader(),
             Fault::LoseUnsyncedWrites => self.lose_unsynced_writes(index),
             Fault::KillWithSlowDisks => self.kill_with_slow_disks(index),

@@ -3,6 +3,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use executor::sim::Link;
+
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::liveness_scenarios::OUTAGE_MAX;
 use super::workload::Blocked;
@@ -78,6 +80,9 @@ impl Cluster {
     pub(super) fn cut_off_hibernating_follower(&mut self) {
         self.start_hibernating();
         let (leader, terms) = (self.must_get_leader(), self.terms());
+        // The election must not lose a race against the heartbeat for which the other follower asks.
+        let link = Link { latency: Duration::from_millis(30), jitter: Duration::ZERO, reset_rate: 0.0 };
+        self.sim.set_link(self.nodes[leader.node].sim, self.other_nodes(leader.node)[1], link);
         self.sim.partition(self.nodes[leader.node].sim, self.other_nodes(leader.node)[0]);
         self.run_for(4 * SETTLE);
         assert_eq!(self.terms(), terms, "seed {}: a live leader was deposed", self.seed);
@@ -129,7 +134,8 @@ impl Cluster {
             self.split_at(key, RECOVERY_LIMIT);
         }
         let terms = self.terms();
-        keys.iter().for_each(|key| self.must_put(&client, key.clone(), RECOVERY_LIMIT));
+        // After a single write, a region would hibernate at once.
+        keys.iter().flat_map(|key| [key; 10]).for_each(|key| self.must_put(&client, key.clone(), RECOVERY_LIMIT));
         self.run_for(SETTLE);
         assert!(self.shard_metric("awake_peers") > REGIONS, "seed {}: few peers are awake", self.seed);
         let sent = self.shard_metric("raft_sent_total");

@@ -40,6 +40,8 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::LeaseTooLong
         | Bug::LeaseUnchecked
         | Bug::LeaseRenewedWithoutQuorum
+        | Bug::WithdrawalNotSent
+        | Bug::WithdrawalIgnoresLease
         | Bug::TransferKeepsLease
         | Bug::FollowerServesLeaderReads
         | Bug::ReplicaReadWithoutReadIndex
@@ -88,6 +90,7 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
         InjectedBug::NoVoteDelayAfterRestart => Some(Fault::RestartDuringPartition),
         InjectedBug::VoteBeforePersist => Some(Fault::LoseVote),
         InjectedBug::LeaseTooLong | InjectedBug::LeaseRenewedWithoutQuorum => Some(Fault::IsolateLeader),
+        InjectedBug::WithdrawalNotSent | InjectedBug::WithdrawalIgnoresLease => Some(Fault::MutedLeader),
         InjectedBug::CasSkipsTermCheck => Some(Fault::TransferAndBack),
         InjectedBug::LeaseStartsAtResponse => Some(Fault::DelayedResponses),
         InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),

@@ -3,6 +3,7 @@
 //! A single fault at a random time rarely hits the few milliseconds in which an ordering bug is visible. These faults
 //! watch the leader of the first hot key, and take their next step at the moment the leader changes.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use executor::sim::{Link, SimNode};
@@ -107,6 +108,22 @@ impl Cluster {
         self.blocked.set(Blocked::Nothing);
         self.wait_election_percent(20, 150);
         self.sim.heal_all();
+    }
+
+    /// Only beacons tell the leader that its followers have withdrawn their promises.
+    pub(super) fn mute_leader(&mut self) {
+        self.quiesce();
+        if self.prng.one_in(2) {
+            self.blocked.set(Blocked::All);
+            self.wait_election_percent(250, 400);
+            self.blocked.set(Blocked::Writes);
+        }
+        let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
+        self.muted_store.store(self.nodes[leader.node].serving_store.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.wait_for_new_leader(&leader, self.election_timeout() * 4);
+        self.blocked.set(Blocked::Nothing);
+        self.wait_election_percent(20, 150);
+        self.muted_store.store(0, Ordering::Relaxed);
     }
 
     /// The leader receives no messages. Its heartbeats prevent an election until it steps down by itself.

@@ -45,6 +45,10 @@ pub(super) fn draw(seed: u64, plan: &Plan, gc_driver: Option<GcDriver>, prng: &m
         config.shard.tick = Duration::from_millis(150);
         config.shard.raft.election_ticks = 12;
     }
+    if plan.only_fault == Some(Fault::MutedLeader) {
+        // With many ticks per election timeout, the margins of single ticks hide less.
+        (config.shard.tick, config.shard.raft.election_ticks) = (Duration::from_millis(50), 30);
+    }
     if let Some(driver) = gc_driver {
         config.shard.gc.poll_interval = Duration::from_millis(500);
         config.shard.gc.life_time = if driver == GcDriver::Nodes { gc_life_time(plan) } else { Duration::ZERO };
