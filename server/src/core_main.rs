@@ -1,6 +1,7 @@
 //! The main task of each core: opens the core's shards, ticks them, and closes them at shutdown.
 
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
@@ -148,10 +149,10 @@ async fn receive(commands: &mut MailboxReceiver<ToCore>) -> Option<ToCore> {
     }
 }
 
-/// The maximum number of leader transfers that a shard starts per tick while the disk is full.
-const DISK_FULL_TRANSFERS_PER_TICK: usize = 16;
+/// The maximum number of leader transfers that a shard starts per tick while the disk is full or slow.
+const TRANSFERS_PER_TICK: usize = 16;
 
-/// Ticks the shards, bounds their entry caches, and transfers leaders away while the disk is full. If Raft needs no
+/// Ticks the shards, bounds their entry caches, and transfers leaders away while the disk is full or slow. If Raft needs no
 /// ticks, the interval is one second. That suffices for age-based flushes and TTL expiry, and lets an idle core sleep.
 async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
@@ -167,7 +168,9 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
             shard::raft::trim_entry_cache(&shard);
             shard.tick();
             if is_full {
-                shard::raft::evict_leaders_for_space(&shard, DISK_FULL_TRANSFERS_PER_TICK);
+                shard::raft::evict_leaders_for_space(&shard, TRANSFERS_PER_TICK);
+            } else if host.node.resources.is_log_slow.load(Ordering::Relaxed) {
+                shard::raft::evict_leaders_for_speed(&shard, TRANSFERS_PER_TICK);
             }
         }
         shard::import::collect_if_due(&host);

@@ -10,11 +10,14 @@ use crate::state::admission::SHEDDING_SCORE;
 
 /// The score of a store whose Raft log is stalled.
 const STALLED_SCORE: u8 = 100;
+/// The score of a store whose Raft log is much slower than those of most others.
+const SLOW_DISK_SCORE: u8 = 90;
 
 /// Returns the slow score for store heartbeats, from 1 (healthy) to 100. Load alone stays below the score at which PD
 /// avoids a store: if all stores were overloaded, PD could not replace lost replicas.
 pub fn heartbeat_slow_score(resources: &NodeResources) -> u8 {
     match resources.stalls.load(Ordering::Relaxed) {
+        0 if resources.is_log_slow.load(Ordering::Relaxed) => SLOW_DISK_SCORE,
         0 => resources.overload.score(executor::now()).min(SHEDDING_SCORE - 1),
         _ => STALLED_SCORE,
     }
@@ -23,6 +26,7 @@ pub fn heartbeat_slow_score(resources: &NodeResources) -> u8 {
 /// Returns the slow score for clients. They send replica reads to other stores while it is high.
 fn feedback_slow_score(resources: &NodeResources) -> u8 {
     match resources.stalls.load(Ordering::Relaxed) {
+        0 if resources.is_log_slow.load(Ordering::Relaxed) => SLOW_DISK_SCORE,
         0 if resources.storage.is_throttled() => SHEDDING_SCORE,
         0 => resources.overload.score(executor::now()),
         _ => STALLED_SCORE,

@@ -4,6 +4,8 @@
 //! other, and the elections that follow would keep all of them awake for good. Beyond a limit, peers therefore take
 //! turns. Beacons tell the other stores how many ticks a peer skips, and their followers wait longer for its heartbeats.
 
+use std::sync::atomic::Ordering;
+
 use base::RegionId;
 use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
@@ -48,6 +50,8 @@ pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut Peer
 /// Sends the node's beacons if they are due. If a link has changed, updates the queue of wake-ups.
 fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let ctx = &shard.ctx;
+    let is_slow = ctx.resources.liveness.record_log_writes(shard.stall.writes.take(), &ctx.config, executor::now());
+    ctx.resources.is_log_slow.store(is_slow, Ordering::Relaxed);
     let pace = shard.needs_ticks().then_some(skipped_ticks);
     let clocks = ctx.resources.version_gate.is_open().then(executor::clocks);
     let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), pace, &ctx.config, (executor::now(), clocks));

@@ -14,7 +14,7 @@ use raftlog::{LogError, RaftLog, Record};
 
 use crate::raft::prefault::prefault;
 use crate::state::{Input, Shard, WRITE_PAUSE_MAX};
-use crate::types::{DiskUsage, InjectedBug, ReadyBatch, ShardFailure, add, log_failed};
+use crate::types::{DiskUsage, InjectedBug, LogWrites, ReadyBatch, ShardFailure, add, log_failed};
 
 /// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
 pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);
@@ -130,7 +130,9 @@ impl LogWriter {
             let started = executor::now();
             self.commit().await?;
             self.written_at.set(executor::now());
-            self.shard.ctx.metrics.log_syncs().observe(self.written_at().since(started), 1);
+            let took = self.written_at().since(started);
+            self.shard.ctx.metrics.log_syncs().observe(took, 1);
+            self.shard.stall.writes.update(|writes| writes.plus(LogWrites { count: 1, total: took }));
             self.unflushed_since.set(self.unflushed_since().or(Some(self.written_at())));
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Leader transfers, and the eviction of all leaders before a node shuts down and while its disk is full.
+//! Leader transfers, and the eviction of all leaders before a node shuts down and while its disk is full or slow.
 
 use std::rc::Rc;
 
@@ -56,15 +56,29 @@ pub(crate) fn step_reclaim(shard: &Shard, region: RegionId) {
 /// Starts up to `limit` leader transfers to the best followers, not counting transfers in progress. Returns the
 /// number of local leaders that have other voters, including those being transferred.
 pub fn evict_leaders(shard: &Rc<Shard>, limit: usize) -> usize {
-    evict_leaders_to(shard, limit, |_| true)
+    evict_leaders_to(shard, limit, |_, _| true)
 }
 
 /// Like [`evict_leaders`], but only to stores that have not reported a full disk.
 pub fn evict_leaders_for_space(shard: &Rc<Shard>, limit: usize) -> usize {
-    evict_leaders_to(shard, limit, |peer| shard.full_stores.has_free_space(peer))
+    evict_leaders_to(shard, limit, |_, peer| shard.full_stores.has_free_space(peer))
 }
 
-fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&metapb::Peer) -> bool) -> usize {
+/// Like [`evict_leaders_for_space`], but only to stores whose Raft log is much faster.
+pub fn evict_leaders_for_speed(shard: &Rc<Shard>, limit: usize) -> usize {
+    base::rare::reached("leaders leave a slow disk");
+    let links = shard.ctx.links();
+    evict_leaders_to(shard, limit, |leader, peer| {
+        // A merge or an import may have chosen this leader.
+        !leader.is_merging()
+            && leader.merging.parked.is_empty()
+            && !leader.has_unfinished_import()
+            && links.has_faster_log(peer.store_id.into()) == Some(true)
+            && shard.full_stores.has_free_space(peer)
+    })
+}
+
+fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&PeerState, &metapb::Peer) -> bool) -> usize {
     if shard.run_state.is_finished() {
         return 0;
     }
@@ -76,7 +90,7 @@ fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&metap
         remaining += 1;
         if transfers.len() < limit
             && let Some(to) = peer.raft.best_transferee_among(|id: PeerId| {
-                peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(other))
+                peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(peer, other))
                     && peer.can_transfer_to(&shard.ctx, id)
             })
         {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::Instant;
 
-use crate::types::{ShardContext, add};
+use crate::types::{LogWrites, ShardContext, add};
 
 /// Times the Raft loop's log operations, of which at most one runs at a time.
 #[derive(Default)]
@@ -14,6 +14,8 @@ pub(crate) struct StallDetector {
     /// When the running operation started, and the ticks since then.
     busy: Cell<Option<(Instant, u32)>>,
     is_stalled: Cell<bool>,
+    /// The log writes since the last tick of the Raft loop.
+    pub(crate) writes: Cell<LogWrites>,
 }
 
 impl StallDetector {

@@ -165,6 +165,9 @@ pub struct ShardConfig {
     pub message_faults: Option<MessageFaults>,
     /// For tests: the id of a store to and from which only beacons are sent.
     pub muted_store: Option<Arc<AtomicU64>>,
+    /// The period over which the log's writes are averaged. A disk counts as slow after five slow periods.
+    #[default(Duration::from_secs(1))]
+    pub log_latency_window: Duration,
     /// For tests: a bug to inject, which the test must detect.
     pub injected_bug: Option<InjectedBug>,
 }

@@ -7,6 +7,7 @@ use base::{Instant, StoreId};
 use proto::{disk_usage, metapb};
 use raftstore::RoundTrip;
 
+use crate::types::log_latency::is_much_slower;
 use crate::types::promises::Promises;
 
 /// A shard that has missed at most this many beacons counts as heard just now.
@@ -61,6 +62,8 @@ pub(super) struct Link {
     /// Indexed by shard id.
     pub(super) shards: Vec<RemoteShard>,
     pub(super) promises: Promises,
+    /// The typical duration of the store's log writes, if it has had enough of them.
+    pub(super) log_latency: Option<Duration>,
 }
 
 /// The links to all known stores.
@@ -69,6 +72,8 @@ pub(crate) struct Links {
     /// Changes whenever a shard is lost, returns or starts a session, or a store's disk usage changes.
     pub(crate) generation: u64,
     pub(super) stores: BTreeMap<StoreId, Link>,
+    /// The typical duration of this node's log writes.
+    pub(super) log_latency: Option<Duration>,
 }
 
 impl Links {
@@ -127,6 +132,18 @@ impl Links {
         };
         let suffices = |limit: &Duration| raftstore::membership::has_quorum(region, |peer| to(peer) <= *limit);
         region.peers.iter().map(to).filter(suffices).min().unwrap_or_default()
+    }
+
+    /// Returns whether the log of `store` is much faster than this node's; `None` if that is unknown.
+    pub(crate) fn has_faster_log(&self, store: StoreId) -> Option<bool> {
+        let (own, other) = (self.log_latency?, self.stores.get(&store)?.log_latency?);
+        self.is_reachable(store).then(|| is_much_slower(own, other))
+    }
+
+    /// Returns whether most other stores have a much faster log.
+    pub(super) fn is_log_slow(&self) -> bool {
+        let compared = self.stores.keys().filter_map(|store| self.has_faster_log(*store));
+        2 * compared.clone().filter(|is_faster| *is_faster).count() > compared.count()
     }
 
     /// Returns the disk usage of each store that has sent a beacon.

@@ -17,6 +17,7 @@ use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 
 use crate::types::config::ShardConfig;
 use crate::types::links::{Link, Links, RemoteShard, Session};
+use crate::types::log_latency::{LogLatency, LogWrites};
 use crate::types::promises::{Renewal, Update};
 
 /// Limits on what beacons can make a node remember.
@@ -57,6 +58,9 @@ struct Beacon {
     /// Absent unless the sender hears the recipient, and all stores are upgraded.
     #[prost(message, optional, tag = "8")]
     promises: Option<Update>,
+    /// The typical duration of the sender's log writes.
+    #[prost(uint64, optional, tag = "9")]
+    log_latency_micros: Option<u64>,
 }
 
 /// A node's side of the beacons, shared by its shards.
@@ -72,6 +76,8 @@ struct State {
     links: Links,
     /// `links` as of the last round.
     published: Arc<Links>,
+    log_latency: LogLatency,
+    is_log_slow: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -118,6 +124,13 @@ impl Liveness {
         }
     }
 
+    /// Records a shard's log writes since its last tick. Returns whether the node's disk is slow.
+    pub(crate) fn record_log_writes(&self, writes: LogWrites, config: &ShardConfig, now: Instant) -> bool {
+        let mut state = self.lock();
+        state.log_latency.record(writes, config.log_latency_window, now);
+        state.is_log_slow
+    }
+
     /// Records a tick of a shard of `store`, and runs a round if one is due. `skipped_ticks` is the number that its
     /// awake peers skip, or `None` if it has no replicated region. Without `clocks`, no promises are renewed.
     pub(crate) fn tick(
@@ -160,6 +173,7 @@ impl Liveness {
         }
         (link.incarnation, link.sent_nanos) = (beacon.incarnation, beacon.sent_nanos);
         (link.received_at, link.silent_rounds) = (now, 0);
+        link.log_latency = beacon.log_latency_micros.map(Duration::from_micros);
         link.skipped_ticks = beacon.skipped_ticks.min(SKIPPED_TICKS_MAX);
         let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
         if is_heard {
@@ -201,6 +215,18 @@ fn update_shard(shard: &mut RemoteShard, beacon: &Beacon, epoch: Option<u32>, no
 }
 
 impl State {
+    fn compare_log_latency(&mut self) {
+        let latency = self.log_latency.typical();
+        self.links.log_latency = latency;
+        match (std::mem::replace(&mut self.is_log_slow, self.links.is_log_slow()), self.is_log_slow) {
+            (false, true) => {
+                tracing::warn!(?latency, "the Raft log is much slower than on other stores, evicting leaders")
+            }
+            (true, false) => tracing::info!(?latency, "the Raft log is no longer slow"),
+            _ => {}
+        }
+    }
+
     /// Counts a round of silence for all shards, publishes the links, and returns the beacons of store `own`.
     fn run_round(
         &mut self,
@@ -222,6 +248,7 @@ impl State {
         let skipped_ticks = self.shards.iter().map(|shard| shard.skipped_ticks).max().unwrap_or(0);
         let runs = |shard: &LocalShard| shard.missed_rounds.is_some_and(|missed| missed <= RENEWING_ROUNDS);
         let renewal = clocks.map(|clocks| Renewal::new(clocks, self.shards.iter().map(runs).collect()));
+        self.compare_log_latency();
         let mut beacons = Vec::new();
         for (store, link) in &mut self.links.stores {
             let extra_rounds = config.raft.election_delay_ticks + config.distance_ticks(link.round_trip.estimate());
@@ -242,6 +269,7 @@ impl State {
                     echo_nanos: link.sent_nanos.saturating_add(now.0.saturating_sub(link.received_at.0)),
                     skipped_ticks,
                     membership_changes: link.membership_changes,
+                    log_latency_micros: self.links.log_latency.map(|latency| latency.as_micros() as u64),
                     promises: renewal.clone().filter(|_| is_heard).map(|renewal| link.promises.update(renewal)),
                 };
                 beacons.push((*store, envelope(own, *store, &beacon)));

@@ -23,6 +23,8 @@ pub struct NodeResources {
     pub storage: StorageGauge,
     /// The number of shards whose Raft log is stalled.
     pub stalls: AtomicUsize,
+    /// Whether the Raft log is much slower than on most other stores.
+    pub is_log_slow: AtomicBool,
     /// The latency target and the load of the cores.
     pub overload: OverloadGauge,
     /// `basalt.slow-request-threshold`, in nanoseconds.
@@ -62,6 +64,7 @@ impl NodeResources {
             disk,
             storage,
             stalls,
+            is_log_slow: AtomicBool::new(false),
             overload,
             slow_request_nanos: AtomicU64::new(u64::MAX),
             snapshot_io,

@@ -12,6 +12,8 @@ use crate::ctl::cluster::Cluster;
 use crate::ctl::output::{Format, display};
 use crate::ctl::pd_api::get;
 
+/// The slow score of a store whose disk is much slower than the others.
+const SLOW_SCORE: u64 = 90;
 /// The slow score of a store whose Raft log is stalled.
 const STALLED_SCORE: u64 = 100;
 
@@ -94,6 +96,8 @@ impl Store {
         let bytes = |name: &str| parse_size::parse_size(display(&self.item["status"][name])).unwrap_or(0) as f64;
         if self.item["store"]["state_name"] == "Offline" {
             Some(self.finding("store-offline", "is being removed"))
+        } else if self.item["status"]["slow_score"].as_u64() >= Some(SLOW_SCORE) {
+            Some(self.finding("store-slow", "has a slow disk and gives up its leaders"))
         } else if bytes("available") < bytes("capacity") * (1.0 - low_space_ratio) {
             let text = format!("is low on space and gets no new replicas: {}", self.space());
             Some(self.finding("store-low-space", &text))
@@ -140,6 +144,7 @@ mod tests {
             ("Up", json!({ "capacity": "1.5TiB", "available": "400GiB", "slow_score": 79 }), false, None),
             ("Up", json!({}), true, Some("store-down")),
             ("Offline", json!({}), true, Some("store-down")),
+            ("Up", json!({ "slow_score": 90 }), false, Some("store-slow")),
             ("Disconnected", json!({ "is_busy": true }), false, Some("store-down")),
             ("Up", json!({ "is_busy": true, "slow_score": 100 }), false, Some("store-stalled")),
             ("Up", json!({ "is_busy": true, "slow_score": 1 }), false, Some("store-full")),

@@ -103,4 +103,5 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.pessimistic.in_memory = prng.one_in(2);
     shard.keys_on_core_max = pick(prng, [1, 2, 1024]);
     shard.raft_connections = pick(prng, [0, 1]);
+    shard.log_latency_window = Duration::from_millis(pick(prng, [100, 1000]));
 }
