@@ -22,6 +22,7 @@ mod imports;
 pub mod injected_bugs;
 mod invariants;
 mod leader;
+mod light_load_scenarios;
 mod liveness_scenarios;
 mod log_corruption;
 pub mod mixed;

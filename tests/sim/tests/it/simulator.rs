@@ -352,6 +352,28 @@ fn hibernating_leader_that_receives_nothing_is_replaced() {
 }
 
 #[test]
+fn a_hibernating_region_reads_without_messages_and_writes_with_eight() {
+    (0..4).for_each(|seed| three_quiet_nodes(seed).use_hibernating_region(1 + seed as usize));
+}
+
+#[test]
+fn hibernating_between_writes_hides_no_divergence() {
+    three_quiet_nodes(0).diverge_between_writes();
+}
+
+#[test]
+fn a_lightly_used_region_fails_over_within_a_second() {
+    let times =
+        Vec::from_iter((0..12).map(|seed| three_quiet_nodes(seed).kill_leader_between_writes(1 + seed as usize % 4)));
+    assert!(times.iter().all(|time| time.as_secs() == 0), "{times:?}");
+}
+
+#[test]
+fn leaders_leave_a_slow_disk_unless_most_disks_are_slow() {
+    assert_eq!([0, 1, 2].map(|followers| three_quiet_nodes(0).slow_down_leader_disk(followers)), [true, false, false]);
+}
+
+#[test]
 fn queued_peers_go_back_to_sleep_after_a_short_partition() {
     (0..3).for_each(|seed| three_quiet_nodes(seed).isolate_hibernating_leaders_briefly());
 }
