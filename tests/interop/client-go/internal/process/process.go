@@ -33,13 +33,24 @@ type Process struct {
 	earlierCPU, peakBytes float64
 }
 
-// FreeAddress returns a loopback address with a port that is not in use.
+// FreeAddress returns a loopback address with a port that is not in use. It leaves a closed connection on that port,
+// so that the kernel gives it to no other socket for a minute.
 func FreeAddress() (string, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return "", err
 	}
-	return listener.Addr().String(), listener.Close()
+	defer listener.Close()
+	client, err := net.Dial("tcp", listener.Addr().String())
+	if err != nil {
+		return "", err
+	}
+	defer client.Close()
+	server, err := listener.Accept()
+	if err != nil {
+		return "", err
+	}
+	return listener.Addr().String(), server.Close()
 }
 
 // Start waits until the process is ready. The process is killed when the calling thread ends, so the caller must be
