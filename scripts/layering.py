@@ -100,6 +100,7 @@ UNPLANNED = {
         "admin/split_keys.rs",
         "consistency/",
         "maintenance/gaps.rs",
+        "admin/destroy_range.rs",
     ),
     ".write_through(": ("state/", "admin/region_size.rs", "maintenance/repair"),
     "engine.write(": ("state/", "snapshot/install.rs", "migration/target.rs", "driver/"),
