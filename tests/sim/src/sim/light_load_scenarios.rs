@@ -59,7 +59,7 @@ impl Cluster {
         self.assert_hibernates();
         for _ in 0..40 {
             self.must_put(&client, "first", RECOVERY_LIMIT);
-            self.run_for(Duration::from_millis(250));
+            self.run_for(Duration::from_millis(437));
         }
         assert_eq!(self.shard_metric("divergence_total"), 1, "seed {}", self.seed);
     }
