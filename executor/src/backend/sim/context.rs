@@ -19,6 +19,8 @@ pub(super) struct Core {
     pub(super) metrics: Rc<CoreMetrics>,
     /// Set when the core's `main` has returned. No task can be spawned after that.
     pub(super) exited: Cell<bool>,
+    /// No task of the core runs before this world time.
+    pub(super) hangs_until: Cell<u64>,
 }
 
 impl Core {

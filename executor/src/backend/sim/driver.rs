@@ -213,6 +213,13 @@ impl Sim {
         self.world.pause(&self.node(node), nanos(duration));
     }
 
+    /// Runs no task of one core for `duration`. `core` counts modulo the process's cores.
+    pub fn hang_core(&self, node: SimNode, core: usize, duration: Duration) {
+        if let Some(process) = &*self.node(node).process.borrow() {
+            process.cores[core % process.cores.len()].hangs_until.set(self.world.now() + nanos(duration));
+        }
+    }
+
     /// Suspends the machine for `duration`. Like [`Sim::pause`], but the monotonic clock stops too, and only
     /// [`crate::Clocks::boottime`] and the wall clock advance.
     pub fn suspend(&self, node: SimNode, duration: Duration) {

@@ -79,6 +79,7 @@ impl World {
                     rng: RefCell::new(prng.fork()),
                     metrics: Rc::default(),
                     exited: Cell::new(false),
+                    hangs_until: Cell::new(0),
                 })
             })
             .collect();

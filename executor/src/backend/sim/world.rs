@@ -211,6 +211,11 @@ impl World {
                     entry.core.node.parked.borrow_mut().push(Parked::Task(id));
                     None
                 }
+                Some(entry) if self.now() < entry.core.hangs_until.get() => {
+                    let ready = self.ready.clone();
+                    self.run_on(&entry.core, entry.core.hangs_until.get() - self.now(), move || ready.push(id));
+                    None
+                }
                 Some(entry) if entry.class == Class::Background && self.maybe_delay(&entry.core, id) => None,
                 _ => tasks.start_poll(id, self.now(), self.config.busy_polls_max),
             }

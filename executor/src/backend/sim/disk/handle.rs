@@ -115,6 +115,12 @@ impl SimDisk {
         self.node.disk.borrow_mut().extra_latency = by;
     }
 
+    /// Makes reads and writes queue beyond `per_second`, as on a cloud volume. 0 removes the limit.
+    pub fn limit_operations(&self, per_second: u32) {
+        self.node.disk.borrow_mut().operation_interval =
+            Duration::from_secs(1).checked_div(per_second).unwrap_or_default();
+    }
+
     /// Stalls the disk for `duration`. Operations issued during the stall wait until it ends.
     pub fn stall(&self, duration: Duration) {
         self.node.disk.borrow_mut().stalled_until = self.world.now().saturating_add(nanos(duration));

@@ -70,6 +70,10 @@ pub(super) struct Disk {
     extra_latency: Duration,
     /// No operation starts before this world time.
     stalled_until: u64,
+    /// The least time between the starts of two reads or writes.
+    operation_interval: Duration,
+    /// The world time at which the next of them may start.
+    next_operation: u64,
     counters: DiskCounters,
 }
 
@@ -283,7 +287,10 @@ impl World {
     /// Samples the latency of a small disk operation, in nanoseconds.
     fn disk_delay(&self, node: &Node) -> u64 {
         let latency = self.config.disk.sample(&mut self.rngs.disk.borrow_mut());
-        latency + nanos(node.disk.borrow().extra_latency) + self.remaining_stall(node)
+        let (stall, mut disk) = (self.remaining_stall(node), node.disk.borrow_mut());
+        let start = disk.next_operation.max(self.now());
+        disk.next_operation = start + nanos(disk.operation_interval);
+        latency + nanos(disk.extra_latency) + stall + (start - self.now())
     }
 
     /// Samples the latency of a sync.
