@@ -1,5 +1,6 @@
 //! The engine handle, which dispatches each call to its backend.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -150,6 +151,30 @@ impl Engine {
     pub fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.ingest_with(cf, files, mode))
+    }
+
+    /// Durably adds SSTs of `source` that lie entirely in `[start, end)` of `cf`, by hard links. Returns their size, or
+    /// `None` if they cannot be linked now: data, a tombstone or a running compaction of this engine may be in the way.
+    /// Blocks.
+    ///
+    /// The files are only a part of the range's history. This engine may then lack any key, and have old values and
+    /// deleted keys, also in open snapshots. Later writes replace them as usual.
+    pub fn link_ssts(&self, source: &Engine, cf: Cf, start: &[u8], end: &[u8]) -> Result<Option<u64>, EngineError> {
+        self.before_durable_change()?;
+        match (self, source) {
+            (Engine::Rocks(target), Engine::Rocks(source)) => target.link_ssts(source, cf, start, end),
+            (Engine::Sim(target), Engine::Sim(source)) => target.link_ssts(source, cf, start, end),
+            (Engine::Hooked(hook), _) => hook.engine().link_ssts(source, cf, start, end),
+            (_, Engine::Hooked(hook)) => self.link_ssts(&hook.engine(), cf, start, end),
+            _ => Ok(Some(0)),
+        }
+    }
+
+    /// Makes compactions begin a new SST at each of `keys`, or a few MiB later.
+    pub fn set_sst_bounds(&self, keys: BTreeSet<Vec<u8>>) {
+        if let Engine::Rocks(engine) = self {
+            engine.set_sst_bounds(keys);
+        }
     }
 
     /// Drops the SSTs that lie entirely in `[start, end)`, including their *tombstones*, so an older value in an SST

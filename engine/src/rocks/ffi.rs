@@ -98,7 +98,7 @@ pub(super) fn file_checksums(db: &DB) -> Result<BTreeMap<u64, u32>, EngineError>
 ///
 /// # Safety
 /// `error` is null, or a string that RocksDB allocated and nothing else frees.
-unsafe fn take_error(error: *mut c_char) -> Option<String> {
+pub(super) unsafe fn take_error(error: *mut c_char) -> Option<String> {
     // SAFETY: guaranteed by the caller.
     (!error.is_null()).then(|| unsafe {
         let message = CStr::from_ptr(error).to_string_lossy().into_owned();

@@ -9,17 +9,20 @@ mod external;
 mod ffi;
 mod file_system;
 mod full_disk;
+mod link;
 mod lookup;
 mod manifest;
 mod memtable;
 mod open;
 mod options;
 mod owned;
+mod partitioner;
 mod repair;
 mod sst_reader;
 mod sst_stream;
 mod throttle;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -110,7 +113,13 @@ impl RocksEngine {
     /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
         let gc = Arc::new(GcContext::new(open::horizons(path)?));
-        let opener = Opener { options: options.clone(), cache: cache.clone(), gc, corruption: Arc::default() };
+        let opener = Opener {
+            options: options.clone(),
+            cache: cache.clone(),
+            gc,
+            corruption: Arc::default(),
+            bounds: Arc::default(),
+        };
         let handle = opener.open(path, 0)?;
         let mut core_writes = WriteOptions::default();
         core_writes.disable_wal(true);
@@ -297,6 +306,10 @@ impl RocksEngine {
         let handle = self.handle();
         handle.db().compact_range_cf_opt(handle.cf_handle(cf), bound(start), bound(end), &options::full_compaction());
         Ok(())
+    }
+
+    pub(crate) fn set_sst_bounds(&self, keys: BTreeSet<Vec<u8>>) {
+        self.shared.opener.bounds.set(keys);
     }
 
     pub(crate) fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {

@@ -14,6 +14,7 @@ use rocksdb::{DB, ErrorKind};
 
 use super::lookup::Lookup;
 use super::owned::Handle;
+use super::partitioner::SstBounds;
 use super::{BlockCache, RocksOptions, check_encoding, engine_error, ffi, file_system, io_error, options};
 use crate::{CorruptionReports, EngineError, GcContext, Horizons};
 
@@ -26,6 +27,7 @@ pub(super) struct Opener {
     pub(super) cache: BlockCache,
     pub(super) gc: Arc<GcContext>,
     pub(super) corruption: Arc<CorruptionReports>,
+    pub(super) bounds: Arc<SstBounds>,
 }
 
 impl Opener {
@@ -41,7 +43,7 @@ impl Opener {
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
             ffi::record_file_checksums(&mut db_options);
             file_system::install(&mut db_options);
-            let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc, &lookup)?;
+            let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc, &lookup, &self.bounds)?;
             executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
         let db = match attempt(true) {

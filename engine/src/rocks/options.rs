@@ -12,6 +12,7 @@ use rocksdb::{
 
 use super::lookup::Lookup;
 use super::memtable;
+use super::partitioner::SstBounds;
 use super::throttle;
 use crate::ttl::TOMBSTONE_V2;
 use crate::{GcContext, TtlDecision, TtlFilter, WriteCompactionFilter};
@@ -135,8 +136,15 @@ pub(super) fn cf_descriptors(
     cache: &BlockCache,
     gc: &Arc<GcContext>,
     lookup: &Lookup,
+    bounds: &Arc<SstBounds>,
 ) -> Result<Vec<ColumnFamilyDescriptor>, Error> {
-    let descriptor = |cf: Cf| Ok(ColumnFamilyDescriptor::new(cf.name(), cf_options(cf, options, cache, gc, lookup)?));
+    let descriptor = |cf: Cf| {
+        let mut cf_opts = cf_options(cf, options, cache, gc, lookup)?;
+        if matches!(cf, Cf::Default | Cf::Write) {
+            bounds.install(&mut cf_opts);
+        }
+        Ok(ColumnFamilyDescriptor::new(cf.name(), cf_opts))
+    };
     Cf::ALL.into_iter().map(descriptor).collect()
 }
 

@@ -266,6 +266,19 @@ impl SimEngine {
         Ok(())
     }
 
+    pub(crate) fn link_ssts(
+        &self,
+        source: &SimEngine,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<Option<u64>, EngineError> {
+        let history = source.shared.disk.lock().history(cf, start, end);
+        let mut store = self.shared.lock();
+        store.check_writable()?;
+        Ok(store.link(cf, history, &mut self.shared.disk.lock()))
+    }
+
     pub(crate) fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         let mut store = self.shared.lock();
         store.check_writable()?;

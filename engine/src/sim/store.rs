@@ -40,6 +40,13 @@ impl Durable {
         entries.map(|(key, value)| (key.len() + value.len()) as u64).sum()
     }
 
+    /// Returns the hidden values in `[start, end)`, and then the current ones.
+    pub(super) fn history(&self, cf: Cf, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
+        let entries =
+            [&self.hidden, &self.cfs].into_iter().flat_map(|cfs| cfs[cf.index()].range::<[u8], _>(bounds(start, end)));
+        entries.map(|(key, value)| (key.clone(), value.clone())).collect()
+    }
+
     /// Drops the hidden values in `[start, end)`, so that they cannot reappear.
     pub(super) fn compact(&mut self, cf: Cf, start: &[u8], end: &[u8]) {
         for key in keys_in(&self.hidden[cf.index()], start, end) {
@@ -233,6 +240,18 @@ impl Store {
             disk.set(cf, key.clone(), Some(value.clone()));
             self.push(cf, key, Version::from_sst(sequence, value));
         }
+    }
+
+    /// Ingests a random part of another engine's `history`, unless it overlaps anything. Returns its size.
+    pub(super) fn link(&mut self, cf: Cf, history: Vec<(Bytes, Bytes)>, disk: &mut Durable) -> Option<u64> {
+        let newest: CfMap<Bytes> = history.into_iter().filter(|_| !self.chance(4)).collect();
+        let sst: Vec<_> = newest.into_iter().collect();
+        if disk.is_full || self.overlaps_memtable(cf, &sst) || self.overlaps_data(cf, &sst, disk) {
+            return None;
+        }
+        let bytes = sst.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum();
+        self.ingest(cf, sst, IngestMode::Immediate, disk);
+        Some(bytes)
     }
 
     /// Drops the flushed data of a random part of the range, also for snapshots. Hidden older values may reappear.

@@ -1,0 +1,70 @@
+//! Shares SSTs between the databases of a node by hard links.
+
+use std::ffi::{c_char, c_void};
+
+use librocksdb_sys::{rocksdb_column_family_handle_t, rocksdb_t};
+use mvcc::Cf;
+use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _};
+
+use super::ffi::take_error;
+use super::{Handle, RocksEngine};
+use crate::EngineError;
+
+/// One CF of an open database.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct ColumnFamily {
+    db: *mut rocksdb_t,
+    handle: *mut rocksdb_column_family_handle_t,
+}
+
+unsafe extern "C" {
+    /// Chooses the SSTs, adds their sizes to `bytes`, and links them into the target's directory. Returns null if there
+    /// are none, or if one cannot be linked, for example because a compaction has just removed it.
+    fn basalt_link_prepare(
+        source: ColumnFamily,
+        target: ColumnFamily,
+        start: *const u8,
+        start_len: usize,
+        end: *const u8,
+        end_len: usize,
+        bytes: &mut u64,
+    ) -> *mut c_void;
+    /// Adds the SSTs to the target, and frees `prepared`. Returns false, without an `error`, if the target refuses them.
+    fn basalt_link_commit(target: ColumnFamily, prepared: *mut c_void, error: &mut *mut c_char) -> bool;
+}
+
+/// The backend of [`Engine`](crate::Engine), which documents this method.
+impl RocksEngine {
+    pub(crate) fn link_ssts(
+        &self,
+        source: &RocksEngine,
+        cf: Cf,
+        start: &[u8],
+        end: &[u8],
+    ) -> Result<Option<u64>, EngineError> {
+        self.check_open()?;
+        let (_shared, source, target) = (self.share_instance(), source.handle(), self.handle());
+        let (mut bytes, mut error) = (0, std::ptr::null_mut());
+        // SAFETY: the handles keep both databases open, the keys outlive the calls, and `prepared` is consumed once.
+        unsafe {
+            let raw =
+                |handle: &Handle| ColumnFamily { db: handle.db().as_raw_ptr(), handle: handle.cf_handle(cf).inner() };
+            let prepared = basalt_link_prepare(
+                raw(&source),
+                raw(&target),
+                start.as_ptr(),
+                start.len(),
+                end.as_ptr(),
+                end.len(),
+                &mut bytes,
+            );
+            if prepared.is_null() {
+                return Ok((bytes == 0).then_some(0));
+            }
+            let _guard = self.start_blocking_call();
+            let is_linked = basalt_link_commit(raw(&target), prepared, &mut error);
+            take_error(error).map_or(Ok(is_linked.then_some(bytes)), |message| Err(EngineError::Failed(message)))
+        }
+    }
+}
