@@ -51,6 +51,8 @@ pub struct Peer {
     delayed_ticks: u32,
     /// The peer is being removed: it votes and acknowledges appends, but never campaigns.
     is_retired: bool,
+    /// The last tick has made this peer give up on its leader.
+    has_just_timed_out: bool,
     effects: VecDeque<Effect>,
     role: Role,
     proposals: Proposals,
@@ -92,6 +94,7 @@ impl Peer {
             distance_ticks: 0,
             delayed_ticks: 0,
             is_retired: false,
+            has_just_timed_out: false,
             effects: VecDeque::new(),
             role,
             proposals: Proposals::default(),
@@ -139,6 +142,17 @@ impl Peer {
         self.effects.pop_front()
     }
 
+    /// Lets a leader apply the entries that its followers have committed without it. Returns whether there are any.
+    /// Messages that depend on the local log still wait for [`Input::Persisted`].
+    pub fn apply_unpersisted(&mut self) -> bool {
+        let (persisted, committed, term) = (self.node.raft.raft_log.persisted, self.committed(), self.term());
+        if self.is_leader() {
+            // The leader's own vote for entries that are already committed decides nothing.
+            self.node.raft.on_persist_entries(committed, term);
+        }
+        self.node.raft.raft_log.persisted > persisted
+    }
+
     fn known_committed(&mut self, index: u64) {
         let log = &mut self.node.raft.raft_log;
         if index > log.committed && index <= log.last_index() {
@@ -148,6 +162,7 @@ impl Peer {
 
     fn tick(&mut self) {
         self.no_vote_ticks = self.no_vote_ticks.saturating_sub(1);
+        self.has_just_timed_out = false;
         if !self.may_campaign() {
             return;
         }
@@ -160,7 +175,20 @@ impl Peer {
         let timeout = self.election_timeout();
         self.delay_timeout(if self.is_leader() { self.config.election_ticks as usize } else { timeout });
         self.node.raft.set_randomized_election_timeout(timeout);
+        let had_leader = self.leader().is_some();
         self.node.tick();
+        self.has_just_timed_out = had_leader && self.leader().is_none();
+    }
+
+    /// Returns whether this peer goes first, although the sender of a pre-vote request has timed out with it. Followers
+    /// that last heard their leader at different times can tie despite their ranks, and would split the vote.
+    fn wins_tie(&self, request: &Message) -> bool {
+        let raft = &self.node.raft;
+        let own = (raft.term + 1, raft.raft_log.last_term(), raft.raft_log.last_index());
+        self.has_just_timed_out
+            && raft.state == raft::StateRole::PreCandidate
+            && own == (request.term, request.log_term, request.index)
+            && self.peer.id < request.from
     }
 
     /// Returns the election timeout, in ticks.
@@ -207,6 +235,7 @@ impl Peer {
             {
                 return;
             }
+            MessageType::MsgRequestPreVote if self.wins_tie(&message) => return,
             // Follower reads count towards `reads_max`. The follower retries.
             MessageType::MsgReadIndex
                 if self.is_leader() && self.node.raft.pending_read_count() >= self.config.reads_max =>
