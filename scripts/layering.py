@@ -69,7 +69,7 @@ MODULE_ORDER = {
     "pd": "clock metrics signal storage config error leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import",
     "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
-    "log_repair survey status control dispatch shutdown startup core_main",
+    "drain log_repair survey status control dispatch shutdown startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }
@@ -101,6 +101,7 @@ UNPLANNED = {
         "consistency/",
         "maintenance/gaps.rs",
         "admin/destroy_range.rs",
+        "migration/target.rs",
     ),
     ".write_through(": ("state/", "admin/region_size.rs", "maintenance/repair"),
     "engine.write(": ("state/", "snapshot/install.rs", "migration/target.rs", "driver/"),

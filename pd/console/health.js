@@ -7,6 +7,8 @@ import { counted, size } from "./format.js";
 
 /** The slow score of a store whose Raft log is stalled. */
 const STALLED_SCORE = 100;
+/** From this score on, a store gets no leaders. */
+const SLOW_SCORE = 80;
 /** PD takes a store for disconnected after this many seconds, unless the store is being removed. */
 const SILENT_S = 20;
 const FINDINGS_MAX = 12;
@@ -24,6 +26,7 @@ export function storeFinding(store, state) {
   if (store.slow_score >= STALLED_SCORE) return problem(`${name} has a stalled disk.`);
   if (store.is_stopping) return warning(`${name} is stopping.`);
   if (store.is_busy) return problem(`${name} is full and refuses writes: ${space}.`);
+  if (store.slow_score >= SLOW_SCORE) return warning(`${name} has a slow disk and gives up its leaders.`);
   if (store.status === "Offline") return warning(`${name} is being removed.`);
   if (store.available < store.capacity * (1 - state.low_space_ratio)) {
     return warning(`${name} is low on space and gets no new replicas: ${space}.`);

@@ -211,6 +211,11 @@ impl<D: Disk> RaftLog<D> {
         self.state.borrow().incarnation
     }
 
+    /// Returns the sequence number of the last durable block.
+    pub fn durable_sequence(&self) -> u64 {
+        self.state.borrow().durable
+    }
+
     /// Returns the log state of the newest peer of `region`.
     pub fn peer(&self, region: RegionId) -> Option<PeerSummary> {
         let state = self.state.borrow();

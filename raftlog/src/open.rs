@@ -26,6 +26,9 @@ pub struct EngineState {
     pub peers: BTreeMap<RegionId, (PeerId, u64)>,
     /// The last lifecycle event whose effects are in the engine.
     pub last_event: u64,
+    /// The engine may have applied entries that the log lacks, if they follow the block with this sequence number. The
+    /// caller must then truncate the log of each such peer at its applied index.
+    pub ahead_of: Option<u64>,
 }
 
 /// The contents of the log when it was opened.
@@ -428,7 +431,7 @@ impl<'a> Replay<'a> {
                 evidence.push(format!("the log of {region:?} has a gap"));
             }
         }
-        self.check_against_engine(&mut evidence);
+        self.check_against_engine(linked, &mut evidence);
         self.stats.blocks_discarded = linked.discarded;
         let mut peers: BTreeMap<RegionId, RecoveredPeer> =
             regions.into_iter().map(|region| (region, self.recovered_peer(region))).collect();
@@ -459,12 +462,14 @@ impl<'a> Replay<'a> {
     }
 
     /// Detects lost records from the engine's state: anything that the engine applied was durable in the log first.
-    fn check_against_engine(&self, evidence: &mut Vec<String>) {
+    fn check_against_engine(&self, linked: &LinkedBlocks, evidence: &mut Vec<String>) {
+        let last_block = linked.chain.last().map_or(0, |block| block.header.sequence);
         for (&region, &(peer, applied)) in &self.engine.peers {
             let log = self.index.peers.get(&region);
             match log.filter(|log| log.peer >= peer) {
                 // The peer has a corruption mark, so an earlier recovery has already reported this loss.
                 Some(log) if log.is_corrupt() => {}
+                Some(_) if self.engine.ahead_of.is_some_and(|block| block <= last_block) => {}
                 Some(log) if log.peer == peer && log.last().index < applied => evidence.push(format!(
                     "the engine applied entry {applied} of {region:?}, but its log ends at {}",
                     log.last().index

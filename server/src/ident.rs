@@ -22,8 +22,11 @@ pub struct NodeIdent {
     pub store_id: u64,
     /// `V1`, `V1TTL` or `V2`.
     pub api: String,
-    /// The number of shard directories. It never decreases.
+    /// The number of shards.
     pub shards: u32,
+    /// Whether the directory after that of the last shard belongs to a drained shard, and is being deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removing: bool,
     /// The number of starts. PD rejects a data directory that has recorded too few, because it is a stale copy.
     #[serde(default)]
     pub starts: u64,
@@ -94,6 +97,7 @@ impl NodeIdent {
     fn for_next_start(&self, cores: u32, now: u64) -> NodeIdent {
         NodeIdent {
             shards: self.shards.max(cores),
+            removing: self.removing && cores <= self.shards,
             starts: self.starts + 1,
             start_timestamp: now.max(self.start_timestamp + 1),
             ..self.clone()
@@ -123,6 +127,7 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
             store_id: pd.alloc_id().await.map_err(pd_error)?,
             api: api_name(config.api).into(),
             shards: 0,
+            removing: false,
             starts: 0,
             start_timestamp: 0,
         },
@@ -172,7 +177,7 @@ mod tests {
 
     fn ident(start_timestamp: u64) -> NodeIdent {
         let api = api_name(ApiMode::V1).into();
-        NodeIdent { format: 1, cluster_id: 7, store_id: 1, api, shards: 2, starts: 3, start_timestamp }
+        NodeIdent { format: 1, cluster_id: 7, store_id: 1, api, shards: 2, removing: false, starts: 3, start_timestamp }
     }
 
     #[test]

@@ -24,6 +24,7 @@ mod coordinator;
 mod core_main;
 mod disk_monitor;
 mod dispatch;
+mod drain;
 mod error;
 mod gc;
 mod ident;

@@ -47,6 +47,7 @@ pub use driver::offline::replay_offline;
 pub use driver::raft_loop::close;
 pub use driver::recovery::{Opened, open};
 pub use driver::replay::OpenError;
+pub use driver::retire::retire_shard;
 pub use lifecycle::uninitialized::UninitializedPeers;
 pub use peer::checks::{RegionStatus, check_store};
 pub use peer::messages::merged_response;

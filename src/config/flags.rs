@@ -35,7 +35,7 @@ pub struct ServeArgs {
     /// Disk space that the node may use, such as 500GiB. Defaults to the whole disk.
     #[arg(long)]
     pub capacity: Option<String>,
-    /// Number of cores; 0 uses every available CPU within the cgroup's quota, at most one per 192 MiB of memory budget.
+    /// Number of cores; 0 uses seven of eight CPUs within the cgroup's quota, at most one per 192 MiB of memory budget.
     #[arg(long, default_value_t = 0)]
     pub cores: usize,
     /// I/O backend: auto, uring, uring-basic, glommio or epoll. auto selects the best one that the kernel allows.

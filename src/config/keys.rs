@@ -349,6 +349,10 @@ keys! {
     /// one in eight, at least 2 and at most 4.
     #[key("basalt.raft-connections", "integer")]
     raft_connections: u64 = 0,
+    /// Limit on the Raft log writes of all cores together. Writes above 128 KiB are exempt, and none waits for more than
+    /// 50 ms. With 0, the node sets a limit only while its writes queue at the disk.
+    #[key("basalt.log-writes-per-second", "integer")]
+    log_writes_per_second: u64 = 0,
     /// Read rate per node of the background verification of SST checksums. 0 disables it. At the default rate, a pass
     /// over 2 TB takes three days.
     #[key("basalt.scrub-max-bytes-per-sec", "size")]

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail};
 
-/// Maximum number of cores. Each core adds a shard, and a data directory never drops a shard.
+/// Maximum number of cores.
 const CORES_MAX: usize = 1024;
 /// Minimum memory budget per core, unless `--cores` sets the number of cores.
 const CORE_BYTES: u64 = 192 << 20;
@@ -44,10 +44,12 @@ impl Machine {
         self.usable_cpus == self.allowed_cpus && cores >= self.allowed_cpus.div_ceil(2)
     }
 
-    /// Returns the number of cores for the value of `--cores`, where 0 means automatic.
-    pub(super) fn cores(&self, wanted: usize, budget_bytes: u64) -> Result<usize> {
+    /// Returns the number of cores for the value of `--cores`, where 0 means automatic. One CPU in eight is then left for
+    /// compactions and the kernel, unless the data directory already has a shard for it.
+    pub(super) fn cores(&self, wanted: usize, budget_bytes: u64, stored_shards: usize) -> Result<usize> {
         if wanted == 0 {
-            return Ok(self.usable_cpus.min((budget_bytes / CORE_BYTES) as usize).clamp(1, CORES_MAX));
+            let cpus = stored_shards.clamp(self.usable_cpus - self.usable_cpus / 8, self.usable_cpus);
+            return Ok(cpus.min((budget_bytes / CORE_BYTES) as usize).clamp(1, CORES_MAX));
         }
         let max = CORES_MAX.min((self.memory_bytes / IDLE_CORE_BYTES) as usize);
         if wanted > max {
@@ -58,5 +60,18 @@ impl Machine {
             );
         }
         Ok(wanted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_node_leaves_cpus_for_background_work() {
+        for (cpus, stored_shards, cores) in [(1, 0, 1), (7, 0, 7), (8, 0, 7), (32, 4, 28), (32, 32, 32), (8, 32, 8)] {
+            let machine = Machine { allowed_cpus: cpus, usable_cpus: cpus, memory_bytes: 1 << 40, open_files: 1024 };
+            assert_eq!(machine.cores(0, 1 << 39, stored_shards).ok(), Some(cores));
+        }
     }
 }

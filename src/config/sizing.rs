@@ -79,7 +79,7 @@ impl Sizing {
     pub fn new(config: &Config, machine: &Machine, wanted_cores: usize, stored_shards: usize) -> Result<Sizing> {
         let mut warnings = Vec::new();
         let total_bytes = budget_bytes(config, machine, &mut warnings);
-        let cores = machine.cores(wanted_cores, total_bytes)?;
+        let cores = machine.cores(wanted_cores, total_bytes, stored_shards)?;
         let shards = cores.max(stored_shards) as u64;
         let sync = match config.log_sync {
             LogSyncMode::Auto => None,
@@ -312,6 +312,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         key_bytes_max: config.key_bytes_max() as usize,
         latency_target: config.latency_target,
         slow_request_threshold: config.slow_request_threshold,
+        log_writes_per_second: config.log_writes_per_second,
         raft_connections: config.raft_connections as usize,
         hibernates: config.hibernate_regions,
         advance_ts_interval: config.advance_ts_interval,

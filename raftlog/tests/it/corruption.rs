@@ -165,6 +165,12 @@ fn without_a_seal_only_the_engine_reveals_a_lost_last_block() {
     assert_eq!(recovered.corruption, None);
     let mut engine = EngineState::default();
     engine.peers.insert(region, (peer, last.index + 1));
+    // An engine may be ahead of the log only by what was not durable yet.
+    let durable = driver.log.durable_sequence();
+    for (block, is_corrupt) in [(durable - 1, false), (durable, true)] {
+        let (_, recovered) = open(&lose(), &EngineState { ahead_of: Some(block), ..engine.clone() }).expect("opens");
+        assert_eq!(recovered.corruption.is_some(), is_corrupt);
+    }
     let (_, recovered) = open(&lose(), &engine).expect("opens");
     assert!(recovered.corruption.is_some() && recovered.peers[&region].is_corrupt);
     // The engine has a peer that is missing from the log.

@@ -130,7 +130,7 @@ fn purge_requests_a_flush_when_most_of_the_log_is_live() {
         assert_eq!(disk.written().1, before, "a mostly live log must not be rewritten");
     }
     assert!(needed);
-    let engine = EngineState { peers: BTreeMap::from([(HOT, (PeerId(HOT.0), 6400))]), last_event: 0 };
+    let engine = EngineState { peers: BTreeMap::from([(HOT, (PeerId(HOT.0), 6400))]), ..Default::default() };
     flush(&log, &engine);
     assert!(log.size_bytes() <= 2 * CAP + config().segment_bytes * 2, "{}", log.size_bytes());
     assert_eq!(log.unflushed_bytes(), 0);

@@ -31,6 +31,8 @@ use destroyed::DestroyedRangesFile;
 pub trait EngineSource: Send + Sync + 'static {
     /// Opens or creates the engine of `shard` in `dir`. Runs on the blocking pool.
     fn open(&self, shard: ShardId, dir: &Path) -> Result<Engine, String>;
+    /// Called before the directory of `shard` is deleted, for engines that keep their data elsewhere.
+    fn on_removal(&self, _shard: ShardId) {}
     /// Receives the wall-clock time periodically, for TTL expiry.
     fn tick(&self, _unix_seconds: u64) {}
     /// Called when a peer becomes leader. Tests use it to check that a term has only one leader.

@@ -65,6 +65,7 @@ async fn serve(
     executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
     // Two processes sharing a data directory would be two stores with the same id.
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
+    crate::drain::resume_removal(node).await?;
     let starting = start(node, &coordinator, from_cores);
     let (ident, start) = futures_util::select_biased! {
         started = starting.fuse() => started?,
@@ -83,7 +84,12 @@ async fn serve(
         address: address.clone(),
         status_address: status_address.clone(),
         version: ANNOUNCED_VERSION.into(),
-        git_hash: concat!("basalt-", env!("CARGO_PKG_VERSION")).into(),
+        git_hash: if node.config.shard.poses_as_old_release {
+            ""
+        } else {
+            concat!("basalt-", env!("CARGO_PKG_VERSION"))
+        }
+        .into(),
         start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
         deploy_path: node.config.data_dir.display().to_string(),
         labels: node.config.labels.iter().map(label).collect(),
@@ -106,6 +112,7 @@ async fn serve(
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
         spawn_background(status::serve(node.clone(), host.clone(), ident.clone(), status_listener)),
         spawn_background(balance::run_migrations(coordinator.clone())),
+        spawn_background(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.clone())),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(crate::pd::resource_groups::follow(coordinator.clone(), node.config.store_heartbeat)),
@@ -195,9 +202,12 @@ async fn start_shards(
         merge_tombstones(&mut all_tombstones, &tombstones);
         shards.retain(|shard| !corrupt.contains(shard));
     }
-    let shard_cores = shards.iter().map(|shard| (*shard, core_of(*shard, node.mailboxes.len())));
+    // Accepting the loss of a corrupt log needs the other shards as they are.
+    let kept = ShardId(if shards.len() == ident.shards as usize { node.mailboxes.len() as u32 } else { ident.shards });
+    let shard_cores = shards.range(..kept).map(|shard| (*shard, core_of(*shard, node.mailboxes.len())));
     coordinator.balancer.init(node.config.balance, shard_cores);
-    let (region_map, erase) = RegionMap::from_claims(shards, claims, &all_tombstones);
+    let (mut region_map, erase) = RegionMap::from_claims(shards, claims, &all_tombstones);
+    region_map.drain_from(kept);
     let routes: Vec<Route> = region_map.routes().map(|(region, shard)| (region, Some(shard))).collect();
     // A lost peer is known only from a corrupt Raft log. It counts as destroyed until an administrator accepts the data
     // loss, unless it had migrated to another shard.

@@ -8,7 +8,8 @@ use proto::raft_serverpb;
 
 use crate::peer::{ApplyExtra, ApplyHash, PeerMeta};
 use crate::types::{
-    PeerExtra, SHARD_STATE_KEY, ShardState, TaskError, Tombstone, Tombstones, merged_away, peer_extra_key,
+    AHEAD_OF_LOG_KEY, PeerExtra, SHARD_STATE_KEY, ShardState, TaskError, Tombstone, Tombstones, merged_away,
+    peer_extra_key,
 };
 
 /// The contents of the Raft CF.
@@ -17,6 +18,8 @@ pub(crate) struct RaftCfContents {
     pub(crate) tombstones: Tombstones,
     /// The number of the last lifecycle event whose effects are in the engine.
     pub(crate) last_event: u64,
+    /// See [`AHEAD_OF_LOG_KEY`].
+    pub(crate) ahead_of: Option<u64>,
 }
 
 /// Reads all peers, the tombstones and the last event number from the Raft CF.
@@ -53,7 +56,7 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<RaftCfContents, Ta
         }
         at = iter.next()?;
     }
-    Ok(RaftCfContents { metas, tombstones, last_event })
+    Ok(RaftCfContents { metas, tombstones, last_event, ahead_of: get(AHEAD_OF_LOG_KEY)?.map(u64::decode).transpose()? })
 }
 
 fn load_meta(

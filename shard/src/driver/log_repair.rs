@@ -91,7 +91,7 @@ pub fn inspect_corruption<'a>(
 ) -> LocalBoxFuture<'a, Result<CorruptionReport, OpenError>> {
     Box::pin(async move {
         let found = load_shard(id, store, engine, log_dir, snap_dir, log_config, None).await?;
-        let Loaded { log, mut replay, lifecycle, last_logged, corruption } = found;
+        let Loaded { log, mut replay, lifecycle, last_logged, corruption, .. } = found;
         let corrupt: BTreeMap<RegionId, PeerId> = replay.corrupt_peers();
         let loaded = replay.peers.iter().map(|(region, peer)| (*region, peer.meta.peer_id()));
         // An uninitialized peer that has voted has only a hard state, and does not count.

@@ -8,6 +8,8 @@
 //!
 //! Committed data writes are applied during the log write of the next proposals, so the disk need not wait for them.
 
+mod write;
+
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -23,10 +25,13 @@ use crate::admin::merge_abort::step_fence;
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
 use crate::admin::region_size::{save_stats, step_forget_sizes, step_measure, step_measured};
 use crate::driver::apply_pass::ApplyPass;
+use crate::driver::overtake::Overtaker;
 use crate::driver::pacing::Pacer;
 use crate::driver::sst_gate::{SstGate, SstOp};
 use crate::import::ingest::{finish_import, import_flushed, resume_imported, step_verified};
-use crate::lifecycle::event::{destroy_flushed, install_migrated, remove_migrated, step_create, step_destroy};
+use crate::lifecycle::event::{
+    adopt_tombstones, destroy_flushed, install_migrated, remove_migrated, step_create, step_destroy,
+};
 use crate::lifecycle::removal::conf_changes_logged;
 use crate::lifecycle::stale_peer::check_leader_missing;
 use crate::lifecycle::uninitialized::step_vote;
@@ -58,6 +63,7 @@ pub(crate) struct RaftLoop {
     log: LogWriter,
     ready: ReadyBatch,
     pacer: Pacer,
+    overtaker: Overtaker,
     flusher: Flusher,
     gate: SstGate,
     snapshots: SnapshotSender,
@@ -69,7 +75,7 @@ pub(crate) struct RaftLoop {
 
 impl RaftLoop {
     /// Runs the Raft loop on the recovered `log` until the shard is closed or fails.
-    pub(crate) async fn run(shard: Rc<Shard>, log: RaftLog) {
+    pub(crate) async fn run(shard: Rc<Shard>, log: RaftLog, ahead_of: Option<u64>) {
         let (log, ready) = (LogWriter::new(shard.clone(), log), ReadyBatch::new(first_request_id(&shard)));
         let (flusher, gate, snapshots, frozen, merges, barriers, close_waiters) = Default::default();
         let mut raft_loop = RaftLoop {
@@ -77,6 +83,7 @@ impl RaftLoop {
             log,
             ready,
             pacer: Pacer::default(),
+            overtaker: Overtaker::new(ahead_of),
             flusher,
             gate,
             snapshots,
@@ -113,6 +120,7 @@ impl RaftLoop {
                 self.step(input).await?;
             }
             self.drain_effects().await?;
+            self.overtaker.end_turn(shard).await?;
             // The gate is closed while SSTs are ingested or dropped. It may then defer the entries that merges and
             // migrations wait for.
             if !self.gate.is_closed() {
@@ -253,6 +261,10 @@ impl RaftLoop {
                 step_destroy(shard, region, peer, reply, flusher, log).await?
             }
             LifecycleInput::Ingest { record, reply } => step_ingest(shard, record, reply, flusher, log).await?,
+            LifecycleInput::AdoptTombstones { tombstones, reply } => {
+                adopt_tombstones(shard, tombstones).await?;
+                let _ = reply.send(Ok(()));
+            }
             LifecycleInput::Rebuild { region, how, reply } => step_rebuild(shard, region, how, reply, flusher),
         }
         Ok(())
@@ -271,6 +283,7 @@ impl RaftLoop {
         });
         if tick_repairs(shard)
             && !self.is_engine_busy()
+            && !self.overtaker.is_marked()
             && let Some(numbers) = drop_dead_files(shard)
         {
             self.gate.close(SstOp::Drop(numbers));
@@ -290,18 +303,19 @@ impl RaftLoop {
                 }
                 collect_effects(shard, &mut self.ready);
             }
-            for barrier in self.barriers.drain(..) {
-                // The caller may have left after a rejection.
-                let _ = barrier.send(());
-            }
+            self.release_barriers();
             if shard.ctx.config.is_injected(InjectedBug::AckBeforeLog) {
                 self.apply_unlogged().await?;
             }
-            self.write_log().await?;
+            let unlogged = self.write_log().await?;
             send_persisted_messages(shard, &mut self.ready);
             conf_changes_logged(shard, &mut self.ready);
             notify_persisted(shard, &mut self.ready, &self.log);
-            if self.ready.is_drained() {
+            if let Some(unlogged) = unlogged {
+                self.ready.restore(unlogged);
+                self.apply_committed().await?;
+                self.step_routine().await?;
+            } else if self.ready.is_drained() {
                 return Ok(());
             }
             collect_effects(shard, &mut self.ready);
@@ -316,30 +330,6 @@ impl RaftLoop {
     fn may_refill(&mut self) -> bool {
         let is_small = (1..=self.shard.ctx.config.entry_cut_bytes).contains(&self.shard.inbox.bytes());
         is_small && self.ready.has_committed_only_writes() && self.writes_held_until().is_none()
-    }
-
-    /// Makes the records durable. If only data writes are committed, applies them meanwhile.
-    async fn write_log(&mut self) -> Result<(), ShardFailure> {
-        self.log.yield_before_copy(self.ready.entry_bytes()).await;
-        self.log.append_all(&mut self.ready)?;
-        if self.ready.has_committed_only_writes() {
-            let (committed, is_writing) = (self.ready.take_committed(), self.log.has_pending());
-            let RaftLoop { shard, log, ready, merges, gate, flusher, .. } = self;
-            let pass = ApplyPass::new(shard, log, ready, merges, gate.is_ingesting());
-            let (written, applied) = futures_util::join!(log.sync(), async {
-                if is_writing {
-                    log.yield_before_copy(log.raft_log().pending_bytes() as usize).await;
-                    // The core submits the log write when this task yields.
-                    executor::yield_now().await;
-                }
-                pass.run(committed, gate).await
-            });
-            flusher.count_txn_bytes(written.and(applied)?);
-        } else {
-            self.log.sync().await?;
-        }
-        self.pacer.on_logged(self.log.written_at());
-        Ok(())
     }
 
     /// The injected bug that applies entries and responds before the log write.
@@ -357,6 +347,7 @@ impl RaftLoop {
     /// [`raftstore::RaftConfig::applying_bytes_max`] bounds its backlog.
     async fn apply(&mut self, mut deferred: CommittedEntries) -> Result<(), ShardFailure> {
         deferred.append(&mut self.ready.take_committed());
+        self.flusher.record_writers(&self.shard, &deferred);
         let pass = ApplyPass::new(&self.shard, &self.log, &mut self.ready, &mut self.merges, self.gate.is_ingesting());
         self.flusher.count_txn_bytes(pass.run(deferred, &mut self.gate).await?);
         Ok(())

@@ -38,6 +38,7 @@ pub struct Opened {
     /// Number of replayed entries.
     pub replayed: u64,
     log: RaftLog,
+    ahead_of: Option<u64>,
 }
 
 impl Opened {
@@ -48,12 +49,12 @@ impl Opened {
     /// [`OpenError::Engine`] if the engine fails.
     pub fn start(self, erase: &[RegionId]) -> LocalBoxFuture<'_, Result<Rc<Shard>, OpenError>> {
         Box::pin(async move {
-            let Opened { shard, log, corruption, .. } = self;
+            let Opened { shard, log, corruption, ahead_of, .. } = self;
             let engine_failed = |error: EngineError| OpenError::Engine { shard: shard.ctx.id, why: error.to_string() };
             let mut batch = shard.ctx.engine.batch();
             let removed: Vec<PeerState> = erase.iter().filter_map(|region| shard.peers.remove(*region)).collect();
             if corruption.is_some() {
-                executor::spawn_local(executor::Class::Raft, RaftLoop::run(shard.clone(), log));
+                executor::spawn_local(executor::Class::Raft, RaftLoop::run(shard.clone(), log, ahead_of));
                 return Ok(shard);
             }
             if !removed.is_empty() {
@@ -79,7 +80,7 @@ impl Opened {
                 retry_on_no_space(move || engine.flush()).await.map_err(engine_failed)?;
             }
             let regions: Vec<RegionId> = shard.region_ids();
-            executor::spawn_local(executor::Class::Raft, RaftLoop::run(shard.clone(), log));
+            executor::spawn_local(executor::Class::Raft, RaftLoop::run(shard.clone(), log, ahead_of));
             executor::spawn_local(executor::Class::Background, GcWorker::new(shard.clone()).run());
             executor::spawn_local(executor::Class::Background, Maintenance::new(shard.clone()).run());
             executor::spawn_local(executor::Class::Background, watch_engine(shard.clone()));
@@ -108,7 +109,7 @@ pub fn open<'a>(
     seed: u64,
 ) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
     Box::pin(async move {
-        let Loaded { log, mut replay, lifecycle, last_logged, corruption } =
+        let Loaded { log, mut replay, lifecycle, last_logged, corruption, ahead_of } =
             load_shard(id, store, &engine, log_dir, snap_dir, log_config, config.injected_bug).await?;
         replay.batch_bytes = config.replay_batch_bytes;
         if corruption.is_none() {
@@ -140,7 +141,7 @@ pub fn open<'a>(
         let ctx =
             ShardContext { id, store, engine, config, snap_dir, metrics, transport, resources, on_event, seed, links };
         let shard = Rc::new(Shard::new(ctx, table, RunState::new(corruption.is_some()), latches));
-        Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log })
+        Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log, ahead_of })
     })
 }
 

@@ -21,6 +21,7 @@ use crate::apply::{
     Outcome, RaftCfContents, apply_conf_change, apply_entry, apply_flashback, apply_merge, apply_merge_state,
     apply_split, is_split_or_merge, load, removes_self,
 };
+use crate::driver::overtake::skip_unlogged;
 use crate::peer::{PeerMeta, erase_range, meta_from_record, range_of};
 use crate::raft::retry_on_no_space;
 use crate::snapshot::install::{ingest_files, write_snapshot_pairs};
@@ -99,6 +100,8 @@ pub(crate) struct Loaded<'a> {
     /// The highest event number in the log.
     pub(super) last_logged: u64,
     pub(super) corruption: Option<LogCorruption>,
+    /// The engine's mark that it may be ahead of the log.
+    pub(super) ahead_of: Option<u64>,
 }
 
 /// Reads the engine's peers and opens the log.
@@ -111,7 +114,7 @@ pub(crate) async fn load_shard<'a>(
     log_config: LogConfig,
     injected_bug: Option<InjectedBug>,
 ) -> Result<Loaded<'a>, OpenError> {
-    let RaftCfContents { metas, tombstones, last_event } = {
+    let RaftCfContents { metas, tombstones, last_event, ahead_of } = {
         let engine = engine.clone();
         executor::blocking(executor::Class::Background, move || load(&engine, store))
             .await
@@ -120,10 +123,14 @@ pub(crate) async fn load_shard<'a>(
     let state = EngineState {
         peers: metas.iter().map(|meta| (meta.region_id(), (meta.peer_id(), meta.applied_index))).collect(),
         last_event,
+        ahead_of,
     };
     let (log, recovered) =
         RaftLog::open(log_dir, id, log_config, &state).await.map_err(|error| open_failed(id, &error))?;
     let Recovered { peers: mut logged, lifecycle, last_event: last_logged, corruption, .. } = recovered;
+    if ahead_of.is_some() && corruption.is_none() {
+        skip_unlogged(&log, &metas).map_err(|error| open_failed(id, &error))?;
+    }
     if injected_bug == Some(InjectedBug::RecoveryDropsLastEntry) {
         for peer in logged.values_mut() {
             peer.entries.pop();
@@ -155,7 +162,7 @@ pub(crate) async fn load_shard<'a>(
         let recovering = replay.attach_log(meta, 0);
         replay.peers.insert(recovering.meta.region_id(), recovering);
     }
-    Ok(Loaded { log, replay, lifecycle, last_logged, corruption })
+    Ok(Loaded { log, replay, lifecycle, last_logged, corruption, ahead_of })
 }
 
 /// Returns the last event that restarts each region's log.

@@ -114,7 +114,7 @@ pub async fn compact(host: &CoreHost, start: Vec<u8>, end: Vec<u8>) -> Result<()
     for core in 0..host.node.mailboxes.len() {
         let engines = async |host: Rc<CoreHost>| host.shards().iter().map(|shard| shard.ctx.engine.clone()).collect();
         let engines: Vec<Engine> = host.run_on(base::CoreId(core as u16), engines).await.ok_or(EngineError::Closed)?;
-        for engine in engines {
+        for (index, engine) in engines.into_iter().enumerate() {
             let (resources, start, end) = (host.node.resources.clone(), start.clone(), end.clone());
             // Spawned, so that the permit is held until the compaction ends even if the caller leaves.
             let task = executor::spawn_local(Class::Background, async move {
@@ -127,7 +127,8 @@ pub async fn compact(host: &CoreHost, start: Vec<u8>, end: Vec<u8>) -> Result<()
                 let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
                 executor::blocking(Class::Background, work).await
             });
-            task.await?;
+            // A drained shard may have been removed meanwhile.
+            task.await.or_else(|error| if error == EngineError::Closed && index > 0 { Ok(()) } else { Err(error) })?;
         }
     }
     Ok(())

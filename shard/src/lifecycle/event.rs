@@ -35,7 +35,7 @@ use crate::peer::{
 use crate::raft::{AfterFlush, Flusher, LogWriter};
 use crate::state::{EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::{
-    InjectedBug, PeerRecord, RegionError, ShardEvent, ShardFailure, Tombstone, add, busy, decode_entries,
+    InjectedBug, PeerRecord, RegionError, ShardEvent, ShardFailure, Tombstone, Tombstones, add, busy, decode_entries,
     hard_state_from_record, put_event,
 };
 
@@ -257,6 +257,20 @@ pub(crate) async fn destroy_flushed(
     shard.ctx.emit(ShardEvent::PeerDestroyed { region, tombstone });
     let _ = reply.send(Ok(()));
     Ok(())
+}
+
+/// Writes another shard's tombstones to the engine, unless this shard knows a later peer. The caller must flush.
+pub(crate) async fn adopt_tombstones(shard: &Shard, tombstones: Tombstones) -> Result<(), ShardFailure> {
+    let mut batch = shard.ctx.engine.batch();
+    for (region, tombstone) in tombstones {
+        let rank = |tombstone: &Tombstone| (tombstone.peer, tombstone.merged.is_some());
+        let is_latest = shard.peers.tombstones().get(&region).is_none_or(|own| rank(own) <= rank(&tombstone));
+        if is_latest && !shard.peers.borrow().contains_key(&region) {
+            PeerMeta::put_tombstone(region, &tombstone, shard.ctx.store, &mut batch);
+            shard.peers.add_tombstone(region, tombstone);
+        }
+    }
+    shard.write_engine(batch, WRITE_PAUSE_MAX).await
 }
 
 /// Creates a new region's peer, with any term and vote that were logged while it was uninitialized.

@@ -53,4 +53,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
             () = executor::sleep(POLL_INTERVAL).fuse() => {}
         }
     }
+    // The node may outlive the shard.
+    storage.update_file_bytes(file_bytes, 0);
+    shard.flow.update(&shard.ctx, &Default::default(), true);
 }

@@ -216,8 +216,8 @@ fn has_no_live_data(shard: &Shard, CorruptFile { file, ordinal }: &CorruptFile) 
 
 /// Rewrites the whole Raft CF from the shard's in-memory state.
 fn rewrite_raft_cf(shard: &Shard, batch: &mut EncodedBatch) {
-    // This range holds the apply states, the region states, `ShardState` and `PeerExtra`.
-    batch.delete_range(Cf::Raft, &[0x01, 0x02], &[0x01, 0x06]);
+    // This range holds the apply states, the region states, `ShardState`, `PeerExtra` and `AHEAD_OF_LOG_KEY`.
+    batch.delete_range(Cf::Raft, &[0x01, 0x02], &[0x01, 0x07]);
     let peers = shard.peers.borrow();
     for (region, tombstone) in shard.peers.tombstones().iter().filter(|(region, _)| !peers.contains_key(region)) {
         PeerMeta::put_tombstone(*region, tombstone, shard.ctx.store, batch);

@@ -8,13 +8,15 @@ use engine::{EncodedBatch, EngineSnapshot, data_range};
 use mvcc::Cf;
 use proto::metapb;
 
+use crate::migration::link::link;
 use crate::router::control::{Control, MigrationMessage, MigrationReply};
 use crate::router::core::CoreHost;
 use crate::router::message::{ReplyReceiver, reply};
 use crate::router::region_map::MigrationTicket;
 use crate::snapshot::format::read_chunk;
-use crate::state::{Purpose, RangePlan, Shard};
-use crate::types::MigrationError;
+use crate::state::range_plan::PlanSnapshot;
+use crate::state::{EngineRange, Purpose, RangePlan, Shard};
+use crate::types::{InjectedBug, MigrationError};
 
 /// Maximum chunks in flight. The source reads the next chunk while the target writes earlier ones.
 const CHUNKS_IN_FLIGHT: usize = 4;
@@ -30,13 +32,19 @@ pub(crate) async fn copy(
     let (shard, start, end) = (ticket.target, region.start_key.clone(), region.end_key.clone());
     let prepare = |reply| MigrationMessage::Prepare { shard, region: ticket.region, start, end, reply };
     call_core(host, host.core_of(shard), prepare).await?;
-    let mut in_flight = VecDeque::new();
-    let mut copied = send_data(host, source, ticket, &plan, region, &mut in_flight).await;
-    for written in in_flight {
-        // Wait for all chunks even after an error. A late write could corrupt the next attempt.
-        copied = copied.and(await_reply(written).await);
+    let (snapshot, range) = (plan.snapshot(source), data_range(&region.start_key, &region.end_key));
+    for cf in Cf::DATA {
+        let linked = link(host, source, ticket, (cf, &range)).await?;
+        let is_compared = linked.is_some() && !source.ctx.config.is_injected(InjectedBug::LinkedSstsNotCompared);
+        let mut in_flight = VecDeque::new();
+        let mut copied = send_data(host, source, ticket, &snapshot, (cf, &range), is_compared, &mut in_flight).await;
+        for written in in_flight {
+            // Wait for all chunks even after an error. A late write could corrupt the next attempt.
+            copied = copied.and(await_reply(written).await);
+        }
+        copied?;
     }
-    copied.map(|()| plan)
+    Ok(plan)
 }
 
 /// Sends `delta`, the writes that the source has applied since the copy started, in order and one chunk at a time.
@@ -54,42 +62,41 @@ pub(crate) async fn send_changes(
         {
             changes.add(op);
         }
-        call_core(host, host.core_of(shard), |reply| MigrationMessage::Data { shard, changes, reply }).await?;
+        call_core(host, host.core_of(shard), |reply| MigrationMessage::Data { shard, changes, replaces: None, reply })
+            .await?;
     }
     Ok(())
 }
 
-/// Sends the region's data to the target. The last chunks are still `in_flight` on return.
+/// Sends the region's data in one CF to the target. The last chunks are still `in_flight` on return.
 async fn send_data(
     host: &CoreHost,
     source: &Shard,
     ticket: &MigrationTicket,
-    plan: &RangePlan,
-    region: &metapb::Region,
+    snapshot: &PlanSnapshot,
+    (cf, (lower, upper)): (Cf, &EngineRange),
+    is_compared: bool,
     in_flight: &mut VecDeque<ReplyReceiver<Result<(), MigrationError>>>,
 ) -> Result<(), MigrationError> {
-    let (target, shard) = (host.core_of(ticket.target), ticket.target);
-    let (snapshot, chunk_bytes) = (plan.snapshot(source), source.ctx.config.migration_chunk_bytes);
-    let (lower, upper) = data_range(&region.start_key, &region.end_key);
-    for cf in Cf::DATA {
-        let mut from = Some(lower.clone());
-        while let Some(at) = from {
-            let upper = upper.clone();
-            let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &at, &upper, chunk_bytes);
-            let entries;
-            (entries, from) = snapshot.read(work).await?.map_err(|error| MigrationError::Failed(error.to_string()))?;
-            if !entries.is_empty() {
-                let (reply, written) = reply();
-                let mut changes = EncodedBatch::with_capacity(2 * chunk_bytes);
-                entries.iter().for_each(|(cf, key, value)| changes.put(*cf, key, value));
-                host.control(target, MigrationMessage::Data { shard, changes, reply });
-                in_flight.push_back(written);
-            }
-            if in_flight.len() >= CHUNKS_IN_FLIGHT
-                && let Some(written) = in_flight.pop_front()
-            {
-                await_reply(written).await?;
-            }
+    let (shard, chunk_bytes) = (ticket.target, source.ctx.config.migration_chunk_bytes);
+    let mut from = Some(lower.clone());
+    while let Some(at) = from {
+        let (start, end) = (at.clone(), upper.clone());
+        let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &start, &end, chunk_bytes);
+        let entries;
+        (entries, from) = snapshot.read(work).await?.map_err(|error| MigrationError::Failed(error.to_string()))?;
+        if is_compared || !entries.is_empty() {
+            let (reply, written) = reply();
+            let mut changes = EncodedBatch::with_capacity(2 * chunk_bytes);
+            entries.iter().for_each(|(cf, key, value)| changes.put(*cf, key, value));
+            let replaces = is_compared.then(|| (cf, (at, from.as_ref().unwrap_or(upper).clone())));
+            host.control(host.core_of(shard), MigrationMessage::Data { shard, changes, replaces, reply });
+            in_flight.push_back(written);
+        }
+        if in_flight.len() >= CHUNKS_IN_FLIGHT
+            && let Some(written) = in_flight.pop_front()
+        {
+            await_reply(written).await?;
         }
     }
     Ok(())

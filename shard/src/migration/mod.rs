@@ -2,6 +2,7 @@
 
 pub(crate) mod copy;
 pub(crate) mod freeze;
+mod link;
 pub(crate) mod precopy;
 pub(crate) mod protocol;
 pub(crate) mod step_down;

@@ -3,7 +3,8 @@
 //! ```text
 //!  source (drives)                              target
 //!  ──────────────── prepare ──────────────▶  clear the range
-//!  snapshot ─────── data, in chunks ──────▶  write
+//!  ──────────────── SSTs ─────────────────▶  link
+//!  snapshot ─────── data, in chunks ──────▶  write what differs
 //!  transfer leadership, unless sole voter
 //!  request a migration permit
 //!  freeze: reject writes, drain
@@ -157,8 +158,8 @@ pub fn handle(host: &Rc<CoreHost>, message: MigrationMessage) {
             MigrationMessage::Cancel { shard, region, reply } => {
                 reply.send(async { super::target::cancel(&find(shard)?, region).await }.await)
             }
-            MigrationMessage::Data { shard, changes, reply } => {
-                reply.send(async { super::target::receive(&find(shard)?, &changes).await }.await)
+            MigrationMessage::Data { shard, changes, replaces, reply } => {
+                reply.send(async { super::target::receive(&find(shard)?, changes, replaces).await }.await)
             }
             MigrationMessage::Flush { shard, reply } => {
                 reply.send(async { super::target::flush(&find(shard)?).await }.await)

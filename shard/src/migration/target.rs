@@ -4,14 +4,15 @@ use std::rc::Rc;
 
 use base::{Instant, RegionId};
 use bytes::Bytes;
-use engine::{EncodedBatch, WriteError, WriteMode};
+use engine::{EncodedBatch, Tier, WriteError, WriteMode, data_range};
 use executor::Class;
+use mvcc::Cf;
 use raftlog::LogEntry;
 
 use crate::gc::safe_point::adopt_gc_horizon;
-use crate::peer::erase_range;
-use crate::state::{LifecycleInput, MigrationInput, PeerInput, Shard};
-use crate::types::{MigrationError, PeerRecord, region_of};
+use crate::migration::link::difference;
+use crate::state::{EngineRange, LifecycleInput, MigrationInput, PeerInput, Shard};
+use crate::types::{MigrationError, PeerRecord, add, region_of};
 
 /// Reserves and clears the range for `region`.
 pub(crate) async fn prepare(
@@ -35,17 +36,32 @@ pub(crate) async fn cancel(shard: &Rc<Shard>, region: RegionId) -> Result<(), Mi
     erased
 }
 
+/// Skips the CFs that have no key in the range, because no SST can be linked under a tombstone.
 async fn erase(shard: &Rc<Shard>, start: &[u8], end: &[u8]) -> Result<(), MigrationError> {
-    let mut batch = shard.ctx.engine.batch();
-    erase_range(&mut batch, start, end);
-    write(shard, batch).await
+    let (snapshot, (lower, upper)) = (shard.ctx.engine.snapshot(), data_range(start, end));
+    let work = move || {
+        let mut batch = EncodedBatch::new();
+        let may_have_keys =
+            |cf: &Cf| !matches!(snapshot.iter(*cf, &lower, &upper, Tier::Disk, false).first(), Ok(None));
+        Cf::DATA.into_iter().filter(may_have_keys).for_each(|cf| batch.delete_range(cf, &lower, &upper));
+        batch
+    };
+    write(shard, executor::blocking(Class::Background, work).await).await
 }
 
-/// Writes one chunk.
-pub(crate) async fn receive(shard: &Rc<Shard>, changes: &EncodedBatch) -> Result<(), MigrationError> {
-    let mut batch = shard.ctx.engine.batch();
-    changes.ops().for_each(|change| batch.add(change));
-    write(shard, batch).await
+/// Writes one chunk, or its difference from the range that it `replaces`.
+pub(crate) async fn receive(
+    shard: &Rc<Shard>,
+    mut changes: EncodedBatch,
+    replaces: Option<(Cf, EngineRange)>,
+) -> Result<(), MigrationError> {
+    if let Some(range) = replaces {
+        let snapshot = shard.ctx.engine.snapshot();
+        let compared = executor::blocking(Class::Background, move || difference(&snapshot, range, &changes)).await;
+        changes = compared.map_err(|error| MigrationError::Failed(error.to_string()))?;
+    }
+    add(&shard.ctx.metrics.move_written_bytes_total, changes.data_bytes() as u64);
+    write(shard, changes).await
 }
 
 /// Makes the received data durable.
@@ -81,6 +97,9 @@ pub(crate) fn activate(shard: &Shard, region: RegionId, was_leader: bool) {
 
 /// Writes on the blocking pool, so that migrations do not block the core.
 async fn write(shard: &Rc<Shard>, batch: EncodedBatch) -> Result<(), MigrationError> {
+    if batch.is_empty() {
+        return Ok(());
+    }
     let engine = shard.ctx.engine.clone();
     let result = executor::blocking(Class::Background, move || engine.write(batch, WriteMode::Blocking)).await;
     result.map_err(|error| match error {

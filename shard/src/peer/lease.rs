@@ -212,14 +212,17 @@ impl PeerState {
             && self.raft.has_caught_up_with_follower_reads()
     }
 
+    /// Returns whether this leader is not merging, and has applied all of its proposals other than data writes.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.lease.last_admin.as_deref() <= Some(&(self.role.term, self.meta.applied_index)) && !self.is_merging()
+    }
+
     /// Extends the lease as far as promises support it. Returns whether they support it now.
     fn extend_by_promises(&self, ctx: &ShardContext) -> bool {
         let (lease, length) = (&self.lease, lease_duration(&ctx.config));
         let leads = self.can_serve() && self.raft.is_leader() && self.raft.term() == self.role.term;
         // Followers may apply a split or a merge first. Their promises do not cover the region that gets the keys.
-        let is_settled =
-            lease.last_admin.as_deref() <= Some(&(self.role.term, self.meta.applied_index)) && !self.is_merging();
-        let may_extend = leads && is_settled && !lease.transfer_started && self.may_promise();
+        let may_extend = leads && self.is_settled() && !lease.transfer_started && self.may_promise();
         let start = may_extend.then(|| self.promised_since(ctx)).flatten();
         let start = start.filter(|start| executor::clocks().within(length, *start));
         // A renewal waits up to a tick for the beacon that confirms it, and must last until the next one.

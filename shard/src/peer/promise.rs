@@ -70,12 +70,19 @@ impl PeerState {
         let (links, region, own) = (ctx.links.borrow(), &self.meta.region, self.meta.peer.id);
         let start_of = |peer: &metapb::Peer| {
             let record = PromiseRecord { region: region.id, peer: peer.id, term: self.role.term, shard: ctx.id.0 };
-            Some((peer.id, links.promises(StoreId(peer.store_id))?.lease_start(record)?))
+            let store = StoreId(peer.store_id);
+            let mut start = links.promises(store)?.lease_start(record)?;
+            if ctx.config.is_injected(InjectedBug::PromiseStartsAtResponse) {
+                let delay = executor::clocks().boottime.since(start.boottime).saturating_sub(links.silence(store)?);
+                start = Clocks { boottime: start.boottime + delay, monotonic_raw: start.monotonic_raw + delay };
+            }
+            Some((peer.id, start))
         };
         let starts: Vec<(u64, Clocks)> = region.peers.iter().filter_map(start_of).collect();
         let has_quorum = |start: &Clocks| {
             let supports = |id| starts.iter().any(|(peer, since)| *peer == id && since.boottime >= start.boottime);
             super::is_quorum(region, |id| id == own || supports(id))
+                || ctx.config.is_injected(InjectedBug::PromisesWithoutQuorum)
         };
         starts.iter().map(|(_, start)| *start).filter(has_quorum).max_by_key(|start| start.boottime)
     }

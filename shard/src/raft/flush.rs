@@ -15,10 +15,12 @@ use futures_channel::oneshot;
 use proto::metapb;
 
 use crate::raft::log_writer::LogWriter;
+use crate::raft::sst_bounds::{Writers, publish_bounds};
 use crate::staging::StagedFile;
 use crate::state::{Check, EngineInput, EventReply, ImportId, Shard, check_peers};
 use crate::types::{
-    ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardContext, ShardFailure, add, engine_failed,
+    ApplyingRecord, CommittedEntries, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardContext, ShardFailure, add,
+    engine_failed,
 };
 
 /// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.
@@ -83,6 +85,7 @@ pub(crate) struct Flusher {
     file_bytes: u64,
     /// Bytes of locks and write records applied since the last flush started.
     txn_bytes: u64,
+    writers: Writers,
     /// When to retry a flush that failed for lack of disk space.
     retry_at: Option<Instant>,
 }
@@ -102,13 +105,19 @@ impl Flusher {
         self.running.is_some()
     }
 
+    /// Records entries that are about to be applied.
+    pub(crate) fn record_writers(&mut self, shard: &Shard, committed: &CommittedEntries) {
+        self.writers.record(shard, committed);
+    }
+
     pub(crate) fn count_txn_bytes(&mut self, bytes: u64) {
         self.txn_bytes += bytes;
     }
 
     /// Starts a flush if one is due. No SST operation may run: it would obscure which writes the flush covers.
     pub(crate) fn start_if_due(&mut self, shard: &Rc<Shard>, log: &LogWriter) {
-        if let Some(reason) = self.due(&shard.ctx, log).filter(|_| self.may_start()) {
+        let for_split = || self.writers.is_flush_due(shard).then_some(FlushReason::Memtables);
+        if let Some(reason) = self.due(&shard.ctx, log).or_else(for_split).filter(|_| self.may_start()) {
             self.start(shard, reason, log);
         }
     }
@@ -146,7 +155,7 @@ impl Flusher {
         let running = self.running.replace(std::mem::take(&mut self.waiting));
         assert!(running.is_none(), "flushes must not overlap");
         shard.flow.set_flush_started(Some(executor::now()));
-        self.txn_bytes = 0;
+        (self.txn_bytes, self.writers) = (0, Writers::None);
         if reason == FlushReason::Log {
             log.on_flush_started();
         }
@@ -155,6 +164,8 @@ impl Flusher {
         let last_event = shard.peers.last_event();
         let (shard, engine, log) = (shard.clone(), shard.ctx.engine.clone(), log.raft_log().clone());
         executor::spawn_local(Class::Background, async move {
+            // Compactions follow flushes.
+            publish_bounds(&shard).await;
             let skip = reason == FlushReason::Log && shard.ctx.config.is_injected(InjectedBug::FlushLoggedButNotDone);
             let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;

@@ -3,7 +3,7 @@
 //! All peers share one log, so a turn costs one durable write however many regions it has. The engine may flush at any
 //! time, so the record of a lifecycle event must be durable before its effects are written there.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use raftlog::{LogError, RaftLog, Record};
 
 use crate::raft::prefault::prefault;
 use crate::state::{Input, Shard, WRITE_PAUSE_MAX};
+use crate::types::log_budget::{SMALL_WRITE_BYTES, WriteSamples};
 use crate::types::{DiskUsage, InjectedBug, LogWrites, ReadyBatch, ShardFailure, add, log_failed};
 
 /// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
@@ -36,6 +37,7 @@ pub(crate) struct LogWriter {
     maintenance: Option<Task<()>>,
     /// Until then the log treats the disk as low on space.
     short_of_space_until: Instant,
+    samples: RefCell<WriteSamples>,
 }
 
 impl LogWriter {
@@ -51,6 +53,7 @@ impl LogWriter {
             maintained_at,
             maintenance,
             short_of_space_until,
+            samples: RefCell::default(),
         }
     }
 
@@ -118,6 +121,15 @@ impl LogWriter {
         ready.drain_records().try_for_each(|record| self.append(record))
     }
 
+    /// Takes a write from the node's budget for the entries of `ready`. Returns when it may start, unless that is now.
+    pub(crate) fn reserve_write(&self, ready: &ReadyBatch) -> Option<Instant> {
+        let ctx = &self.shard.ctx;
+        let is_small = (1..=SMALL_WRITE_BYTES).contains(&ready.entry_bytes());
+        let start =
+            is_small.then(|| ctx.resources.log_budget.reserve(executor::now(), ctx.config.log_writes_per_second))?;
+        start.inspect(|_| add(&ctx.metrics.log_waits_total, 1))
+    }
+
     /// Returns whether [`sync`](Self::sync) has records to write.
     pub(crate) fn has_pending(&self) -> bool {
         self.log.pending_bytes() > 0
@@ -126,12 +138,21 @@ impl LogWriter {
     /// Makes the appended records durable, if there are any.
     pub(crate) async fn sync(&self) -> Result<(), ShardFailure> {
         if self.has_pending() {
-            self.yield_before_copy(self.log.pending_bytes() as usize).await;
-            let started = executor::now();
+            let bytes = self.log.pending_bytes() as usize;
+            self.yield_before_copy(bytes).await;
+            let (started, busy_before) = (executor::now(), busy_time());
             self.commit().await?;
             self.written_at.set(executor::now());
             let took = self.written_at().since(started);
             self.shard.ctx.metrics.log_syncs().observe(took, 1);
+            if bytes <= SMALL_WRITE_BYTES {
+                self.shard.ctx.resources.log_budget.record(
+                    &mut self.samples.borrow_mut(),
+                    took,
+                    busy_time() - busy_before,
+                    self.written_at(),
+                );
+            }
             self.shard.stall.writes.update(|writes| writes.plus(LogWrites { count: 1, total: took }));
             self.unflushed_since.set(self.unflushed_since().or(Some(self.written_at())));
         }
@@ -199,6 +220,11 @@ impl LogWriter {
             sealed => sealed.map_err(log_failed).map(drop),
         }
     }
+}
+
+/// Returns how long this core has worked since its start.
+fn busy_time() -> Duration {
+    Duration::from_nanos(executor::metrics().busy_nanos_total.iter().map(Cell::get).sum())
 }
 
 /// Purges the log, as far as the disk has space for the records that this writes.

@@ -17,7 +17,7 @@ use crate::router::core::CoreHost;
 use crate::router::message::{Reply, Route};
 use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
-use crate::state::UninitializedVote;
+use crate::state::{EngineRange, UninitializedVote};
 use crate::types::destroyed_ranges::DestroyedRange;
 use crate::types::{
     ApplyingRecord, CoordinatorError, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport,
@@ -146,8 +146,8 @@ pub enum MigrationMessage {
     Prepare { shard: ShardId, region: RegionId, start: Bytes, end: Bytes, reply: MigrationReply },
     /// Erases the data copied so far.
     Cancel { shard: ShardId, region: RegionId, reply: MigrationReply },
-    /// Writes a chunk of the region's data, with engine keys.
-    Data { shard: ShardId, changes: EncodedBatch, reply: MigrationReply },
+    /// Writes a chunk of the region's data, with engine keys. If it `replaces` a range, no other key remains there.
+    Data { shard: ShardId, changes: EncodedBatch, replaces: Option<(Cf, EngineRange)>, reply: MigrationReply },
     /// Flushes the data received so far.
     Flush { shard: ShardId, reply: MigrationReply },
     /// Durably installs the peer, inactive, with its unapplied entries and the time of its last leader contact.

@@ -60,6 +60,8 @@ pub struct CoreHost {
     routes: RefCell<BTreeMap<RegionId, ShardId>>,
     /// Callbacks of the requests forwarded to other cores, by token.
     pending: RefCell<Slab<OnResponse>>,
+    /// The number of requests forwarded since the last report of the load.
+    pub(crate) forwarded: Cell<u64>,
     next_id: Cell<u64>,
     /// The latches that serialize this core's transactional writes per key.
     pub latches: Rc<Latches>,
@@ -81,6 +83,7 @@ impl CoreHost {
             shards: RefCell::default(),
             routes: RefCell::default(),
             pending: RefCell::default(),
+            forwarded: Cell::new(0),
             next_id: Cell::new(0),
             latches: Rc::default(),
             ts_generation: Cell::new(0),
@@ -163,7 +166,12 @@ impl CoreHost {
 
     /// Adds a shard that was started on this core.
     pub fn add_shard(&self, shard: Rc<Shard>) {
+        self.node.resources.liveness.add_shard(shard.ctx.id);
         self.shards.borrow_mut().insert(shard.ctx.id, shard);
+    }
+
+    pub(crate) fn remove_shard(&self, shard: ShardId) -> Option<Rc<Shard>> {
+        self.shards.borrow_mut().remove(&shard)
     }
 
     /// Returns the shards of this core.
@@ -226,6 +234,7 @@ impl CoreHost {
         if !outbox.is_open() {
             return Err(Overloaded(body));
         }
+        add(&self.forwarded, 1);
         let token = self.pending.borrow_mut().insert(Box::new(on_response)) as u64;
         outbox.request(RemoteRequest { token, tag, times, body, cancellation });
         Ok(())

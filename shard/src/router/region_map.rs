@@ -50,6 +50,9 @@ pub struct MigrationTicket {
 /// SST's entries, so this also bounds their memory. A refused sender retries.
 const INCOMING_SNAPSHOTS_MAX: usize = 32;
 
+/// A region below this size is cheap enough to move for a slight imbalance.
+const SMALL_REGION_BYTES: u64 = 2 << 20;
+
 /// Why an incoming snapshot is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotRefusal {
@@ -102,7 +105,12 @@ pub struct RegionMap {
     snapshots: BTreeMap<RegionId, IncomingSnapshot>,
     /// Regions whose peer was destroyed at the target before their migration finished.
     destroyed: BTreeSet<RegionId>,
+    /// The shards that take part in migrations.
     shards: BTreeSet<ShardId>,
+    /// The shards that give up their regions, and get one only for a merge.
+    draining: BTreeSet<ShardId>,
+    /// The last region that was told to leave one. Regions take turns, because some may fail every time.
+    last_drained: RegionId,
 }
 
 impl RegionMap {
@@ -121,6 +129,8 @@ impl RegionMap {
             snapshots: BTreeMap::new(),
             destroyed: BTreeSet::new(),
             shards: shards.into_iter().collect(),
+            draining: BTreeSet::new(),
+            last_drained: RegionId(0),
         };
         let mut erase = Vec::new();
         claims.sort_by_key(|claim| std::cmp::Reverse((claim.peer, claim.placement.migration_number)));
@@ -282,7 +292,10 @@ impl RegionMap {
     /// Reserves a migration to `target`. Returns `None` if `region` is unknown, already there, or already reserved.
     pub fn reserve(&mut self, region: RegionId, target: ShardId) -> Option<MigrationTicket> {
         let current = self.regions.get(&region)?;
-        if current.shard == target || self.is_reserved(region) || !self.shards.contains(&target) {
+        if current.shard == target
+            || self.is_reserved(region)
+            || !(self.shards.contains(&target) || self.draining.contains(&target))
+        {
             return None;
         }
         let ticket =
@@ -326,11 +339,42 @@ impl RegionMap {
         counts
     }
 
+    /// Starts draining the shards from `first` on.
+    pub fn drain_from(&mut self, first: ShardId) {
+        self.draining = self.shards.split_off(&first);
+    }
+
+    /// Reserves the migration of a region that `may_migrate`, away from a draining shard.
+    pub fn next_draining_migration(&mut self, may_migrate: impl Fn(RegionId) -> bool) -> Option<MigrationTicket> {
+        self.draining.first()?;
+        let is_due = |(region, shard): &(RegionId, ShardId)| {
+            self.draining.contains(shard) && may_migrate(*region) && !self.is_reserved(*region)
+        };
+        let (region, _) = self.routes().filter(is_due).min_by_key(|(region, _)| *region <= self.last_drained)?;
+        self.last_drained = region;
+        self.reserve(region, self.emptiest()?)
+    }
+
+    /// If a draining shard has no region and expects none, makes sure that none arrives, and returns true.
+    pub fn exclude_if_empty(&mut self, shard: ShardId) -> bool {
+        let is_used = self.regions.values().any(|placement| placement.shard == shard)
+            || self.migrations.values().any(|ticket| ticket.source == shard || ticket.target == shard)
+            || self.snapshots.values().any(|snapshot| snapshot.shard == shard);
+        !is_used && self.draining.remove(&shard)
+    }
+
+    /// Undoes [`exclude_if_empty`](Self::exclude_if_empty).
+    pub fn resume_draining(&mut self, shard: ShardId) {
+        self.draining.insert(shard);
+    }
+
     /// Reserves a migration from the shard with the most regions to the one with the fewest, if they differ by at least
     /// two. `cost` returns the load that a region would add to the target, or `None` to exclude it. Picks the region
-    /// with the lowest cost, then the smallest.
+    /// with the lowest cost, then the smallest. A difference of up to a tenth moves only small regions, and only while
+    /// the node `is_idle`.
     pub fn next_balancing_migration(
         &mut self,
+        is_idle: bool,
         cost: impl Fn(RegionId, ShardId) -> Option<u64>,
     ) -> Option<MigrationTicket> {
         if self.shards.len() < 2 {
@@ -346,7 +390,9 @@ impl RegionMap {
         }
         let candidates =
             self.regions.iter().filter(|(region, placement)| placement.shard == fullest && !self.is_reserved(**region));
+        let pays = |bytes| high > low + low / 10 || (is_idle && bytes < SMALL_REGION_BYTES);
         let costs = candidates
+            .filter(|(_, placement)| pays(placement.bytes))
             .filter_map(|(region, placement)| cost(*region, emptiest).map(|cost| (cost, placement.bytes, *region)));
         let (_, _, region) = costs.min()?;
         self.reserve(region, emptiest)
@@ -354,154 +400,4 @@ impl RegionMap {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::tombstone::Tombstone;
-
-    fn placement(shard: u32, migration_number: u64) -> Placement {
-        Placement {
-            shard: ShardId(shard),
-            migration_number,
-            version: 1,
-            start: Bytes::new(),
-            end: Bytes::new(),
-            bytes: 0,
-        }
-    }
-
-    fn claim(region: u64, shard: u32, migration_number: u64) -> Claim {
-        Claim { region: RegionId(region), peer: PeerId(region + 100), placement: placement(shard, migration_number) }
-    }
-
-    #[test]
-    fn the_highest_migration_number_wins_in_any_order() {
-        for claims in [[claim(1, 0, 1), claim(1, 1, 2)], [claim(1, 1, 2), claim(1, 0, 1)]] {
-            let (map, erase) = RegionMap::from_claims([ShardId(0), ShardId(1)], claims.to_vec(), &BTreeMap::new());
-            assert_eq!(map.placement(RegionId(1)), Some(&placement(1, 2)));
-            assert_eq!(erase, vec![(ShardId(0), RegionId(1))]);
-        }
-    }
-
-    /// A corrupt log may have lost the destruction of the earlier peer.
-    #[test]
-    fn a_later_peer_wins_over_a_higher_migration_number() {
-        let claims = vec![claim(1, 0, 5), Claim { peer: PeerId(200), ..claim(1, 1, 0) }];
-        let (_, erase) = RegionMap::from_claims([ShardId(0), ShardId(1)], claims, &BTreeMap::new());
-        assert_eq!(erase, [(ShardId(0), RegionId(1))]);
-    }
-
-    #[test]
-    fn a_tombstone_erases_the_copy_left_by_a_migration() {
-        let shards = [ShardId(0), ShardId(1)];
-        // Region 1 migrated from shard 0 to shard 1 and was destroyed there before shard 0 erased its copy.
-        let claims = || vec![claim(1, 0, 1), claim(2, 0, 0)];
-        let tombstone = Tombstone::of(PeerId(101));
-        let tombstones = BTreeMap::from([(RegionId(1), tombstone.clone()), (RegionId(2), tombstone)]);
-        let (map, erase) = RegionMap::from_claims(shards, claims(), &tombstones);
-        assert_eq!(map.routes().collect::<Vec<_>>(), [(RegionId(2), ShardId(0))], "a later peer of region 2");
-        assert_eq!(erase, [(ShardId(0), RegionId(1))]);
-    }
-
-    #[test]
-    fn a_migration_is_exclusive_and_changes_the_placement_on_commit() {
-        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
-        let ticket = map.reserve(RegionId(1), ShardId(1)).expect("the region is not reserved");
-        assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
-        assert_eq!(map.placement(RegionId(1)).map(|p| p.shard), Some(ShardId(0)));
-        map.commit(&ticket);
-        assert_eq!(map.placement(RegionId(1)).map(|p| (p.shard, p.migration_number)), Some((ShardId(1), 1)));
-        assert_eq!(map.reserve(RegionId(1), ShardId(0)), None, "the source still has to erase its copy");
-        map.release(&ticket);
-        assert_eq!(map.migrations_in_progress(), 0);
-    }
-
-    #[test]
-    fn a_region_does_not_migrate_while_it_receives_a_snapshot() {
-        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
-        let region = |id: u64| metapb::Region { id, ..Default::default() };
-        assert_eq!(map.reserve_snapshot(&region(2), 7), Err(SnapshotRefusal::OverlapsRegion));
-        assert_eq!(map.reserve_snapshot(&region(1), 7), Ok(ShardId(0)), "the shard of the existing peer");
-        assert_eq!(map.reserve_snapshot(&region(1), 7), Err(SnapshotRefusal::OverlapsSnapshot(RegionId(1))));
-        assert_eq!(map.reserve_snapshot(&region(1), 8), Ok(ShardId(0)), "a later leader may send too");
-        map.release_snapshot(RegionId(1));
-        assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
-        map.release_snapshot(RegionId(1));
-        assert!(map.reserve(RegionId(1), ShardId(1)).is_some());
-        assert_eq!(map.reserve_snapshot(&region(1), 9), Err(SnapshotRefusal::Migrating));
-    }
-
-    #[test]
-    fn concurrent_snapshots_of_a_new_range_never_go_to_two_shards() {
-        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], Vec::new(), &BTreeMap::new());
-        let region = |id: u64| metapb::Region { id, end_key: "m".into(), ..Default::default() };
-        assert_eq!(map.reserve_snapshot(&region(1), 7), Ok(ShardId(0)));
-        map.update(RegionId(3), Placement { start: "m".into(), ..placement(0, 0) });
-        assert_eq!(map.emptiest(), Some(ShardId(1)));
-        for id in [1, 2] {
-            assert_eq!(map.reserve_snapshot(&region(id), 7), Err(SnapshotRefusal::OverlapsSnapshot(RegionId(1))));
-        }
-        assert_eq!(map.reserve_snapshot(&region(1), 8), Ok(ShardId(0)));
-    }
-
-    #[test]
-    fn incoming_snapshots_are_spread_and_limited() {
-        let (mut map, _) = RegionMap::from_claims((0..4).map(ShardId), Vec::new(), &BTreeMap::new());
-        let region = |id: u64| metapb::Region {
-            id,
-            start_key: id.to_be_bytes().to_vec().into(),
-            end_key: (id + 1).to_be_bytes().to_vec().into(),
-            ..Default::default()
-        };
-        let limit = INCOMING_SNAPSHOTS_MAX as u64;
-        assert!((0..limit).all(|id| map.reserve_snapshot(&region(id), 7) == Ok(ShardId(id as u32 % 4))));
-        assert_eq!(map.reserve_snapshot(&region(limit), 7), Err(SnapshotRefusal::TooMany));
-        map.release_snapshot(RegionId(0));
-        assert_eq!(map.reserve_snapshot(&region(limit), 7), Ok(ShardId(0)));
-    }
-
-    #[test]
-    fn a_region_destroyed_during_its_migration_is_removed_on_release() {
-        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], vec![claim(1, 0, 0)], &BTreeMap::new());
-        let ticket = map.reserve(RegionId(1), ShardId(1)).expect("the region is not reserved");
-        map.commit(&ticket);
-        map.remove(RegionId(1));
-        map.release(&ticket);
-        assert_eq!(map.placement(RegionId(1)), None);
-    }
-
-    #[test]
-    fn balancing_ends_when_no_shard_has_two_regions_more_than_another() {
-        let claims = (1..=10).map(|region| claim(region, 0, 0)).collect();
-        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1), ShardId(2)], claims, &BTreeMap::new());
-        let mut migrations = 0;
-        while let Some(ticket) = map.next_balancing_migration(|_, _| Some(0)) {
-            map.commit(&ticket);
-            map.release(&ticket);
-            migrations += 1;
-            assert!(migrations <= 10, "balancing must end");
-        }
-        let counts: Vec<usize> = map.region_counts().into_values().collect();
-        assert_eq!(counts.iter().sum::<usize>(), 10);
-        assert!(counts.iter().max().zip(counts.iter().min()).is_some_and(|(high, low)| high - low < 2));
-    }
-
-    #[test]
-    fn an_excluded_shard_keeps_its_regions() {
-        let claims = (1..=10).map(|region| claim(region, u32::from(region > 2), 0)).chain([claim(11, 2, 0)]).collect();
-        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(2)], claims, &BTreeMap::new());
-        assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
-        assert_eq!(
-            map.next_balancing_migration(|_, _| Some(0)),
-            None,
-            "shards 0 and 2 are balanced, and shard 1 is excluded"
-        );
-        assert_eq!(map.placement(RegionId(5)).map(|p| p.shard), Some(ShardId(1)));
-    }
-
-    #[test]
-    fn a_stale_update_changes_nothing() {
-        let (mut map, _) = RegionMap::from_claims([ShardId(0)], vec![claim(1, 0, 3)], &BTreeMap::new());
-        map.update(RegionId(1), placement(0, 2));
-        assert_eq!(map.placement(RegionId(1)).map(|p| p.migration_number), Some(3));
-    }
-}
+mod tests;

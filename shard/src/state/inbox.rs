@@ -10,7 +10,7 @@ use proto::shallow::wire::Fields;
 use raftstore::eraftpb::MessageType;
 
 use crate::peer::{Proposal, Replies, Responder};
-use crate::state::input::{EngineInput, Input, LifecycleInput};
+use crate::state::input::{EngineInput, Input, LifecycleInput, PeerInput};
 use crate::types::RegionError;
 
 /// Inbox length at which appends are dropped; other Raft messages are dropped at twice this length.
@@ -22,7 +22,7 @@ const INPUTS_PER_TURN: usize = 4096;
 /// A turn ends after this many bytes of proposals, which the core copies into the log at once.
 const PROPOSAL_BYTES_PER_TURN: usize = 4 << 20;
 
-/// The inputs for a shard's next turns, in arrival order. Only writes and replication messages may pass each other.
+/// The inputs for a shard's next turns, in arrival order. The `take_` methods say which may pass others.
 #[derive(Default)]
 pub(crate) struct Inbox {
     queue: RefCell<VecDeque<Input>>,
@@ -158,6 +158,42 @@ impl Inbox {
         queue.drain(..count).collect()
     }
 
+    /// Takes the routine inputs at the front, and the tick wherever it is, so that heartbeats wait for one write only.
+    pub(crate) fn take_routine(&self) -> Vec<Input> {
+        let (mut queue, mut bytes) = (self.queue.borrow_mut(), 0);
+        let is_taken = |input: &&Input| {
+            bytes += if let Input::Propose { body, .. } = input { body.len() } else { 0 };
+            is_routine(input) && bytes <= PROPOSAL_BYTES_PER_TURN
+        };
+        let count = queue.iter().take(INPUTS_PER_TURN).take_while(is_taken).count();
+        let mut inputs: Vec<Input> = queue.drain(..count).collect();
+        inputs.extend(queue.iter().position(|input| matches!(input, Input::Tick)).and_then(|at| queue.remove(at)));
+        inputs
+    }
+
+    /// Takes the append responses and up to `bytes` of the writes of the regions that `may_overtake`. A write passes
+    /// only routine inputs, and no earlier write of its region.
+    pub(crate) fn take_overtaking(&self, may_overtake: impl Fn(RegionId) -> bool, bytes: usize) -> Vec<Input> {
+        let (mut queue, mut bytes_left) = (self.queue.borrow_mut(), Some(bytes));
+        let mut inputs = Vec::from(std::mem::take(&mut *queue));
+        let is_taken = |input: &mut Input| match &*input {
+            Input::Raft(envelope) => {
+                has_type(input, &[MessageType::MsgAppendResponse]) && may_overtake(RegionId(envelope.region_id))
+            }
+            Input::Propose { region, body, .. } if is_write(input) && may_overtake(*region) => {
+                bytes_left = bytes_left.and_then(|left| left.checked_sub(body.len()));
+                bytes_left.is_some()
+            }
+            _ => {
+                bytes_left = bytes_left.filter(|_| is_routine(input));
+                false
+            }
+        };
+        let taken = inputs.extract_if(.., is_taken).collect();
+        *queue = inputs.into();
+        taken
+    }
+
     /// Takes the completion of the engine's running operation, out of order.
     pub(crate) fn take_engine_completion(&self) -> Option<Input> {
         let mut queue = self.queue.borrow_mut();
@@ -210,14 +246,25 @@ fn is_write(input: &Input) -> bool {
     matches!(input, Input::Propose { body: Proposal::Write { .. }, .. })
 }
 
+/// Returns whether `input` may be stepped while the log lacks some entries of the turn.
+fn is_routine(input: &Input) -> bool {
+    is_write(input)
+        || matches!(input, Input::Raft(_) | Input::Tick | Input::Read { .. } | Input::Barrier { .. } | Input::Stats(_))
+        || matches!(input, Input::Peer(PeerInput::Wake(_) | PeerInput::Unreachable { .. } | PeerInput::Fetched { .. }))
+}
+
 /// Returns whether `input` is an append or its response. A write may change places with those, as if they had arrived
 /// earlier or later. They elect no leader, so the write is still proposed in the term of its checks or not at all.
 fn is_replication(input: &Input) -> bool {
+    has_type(input, &[MessageType::MsgAppend, MessageType::MsgAppendResponse])
+}
+
+fn has_type(input: &Input, types: &[MessageType]) -> bool {
     /// The field of `eraftpb.Message` with its type.
     const TYPE: u32 = 1;
     let Input::Raft(envelope) = input else { return false };
     let Some(Ok((TYPE, kind))) = Fields::new(&envelope.message).next() else { return false };
-    [MessageType::MsgAppend, MessageType::MsgAppendResponse].iter().any(|other| kind.varint(TYPE) == Ok(*other as u64))
+    types.iter().any(|other| kind.varint(TYPE) == Ok(*other as u64))
 }
 
 /// Returns the last queued write to `region`, if only replication messages and writes to other regions follow it.
@@ -236,7 +283,6 @@ fn last_write(inbox: &mut VecDeque<Input>, region: RegionId) -> Option<(&mut Pro
 mod tests {
     use super::*;
     use crate::peer::proposal::Retry;
-    use crate::state::input::PeerInput;
     use futures_channel::oneshot;
     use raftstore::command::{CfName, EncodedWrite, Header, WriteOp};
 
@@ -317,5 +363,19 @@ mod tests {
         inbox.push(PeerInput::Activate(RegionId(1)));
         assert!(matches!(inbox.take_turn()[..], [Input::Tick, Input::Engine(_)]));
         assert!(matches!(inbox.take_turn()[..], [Input::Peer(_)]));
+    }
+
+    #[test]
+    fn only_responses_and_the_tick_pass_an_input_that_needs_the_log() {
+        let queued = || {
+            let inbox = inbox_of("vw");
+            inbox.push(PeerInput::StepDown(RegionId(1)));
+            inbox_of("wart").take_turn().into_iter().for_each(|input| inbox.push(input));
+            inbox
+        };
+        assert!(matches!(queued().take_routine()[..], [Input::Raft(_), Input::Propose { .. }, Input::Tick]));
+        assert!(matches!(queued().take_overtaking(|_| true, 1000)[..], [Input::Propose { .. }, Input::Raft(_)]));
+        assert!(matches!(queued().take_overtaking(|_| true, 0)[..], [Input::Raft(_)]));
+        assert!(queued().take_overtaking(|_| false, 1000).is_empty());
     }
 }

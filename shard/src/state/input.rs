@@ -12,7 +12,7 @@ use raftlog::LogEntry;
 use crate::peer::{Delta, Measured, PeerMeta, PeerState, Proposal, ReadReply, Replies, build_peer_record};
 use crate::staging::StagedFile;
 use crate::state::range_plan::RangePlan;
-use crate::types::{ApplyingRecord, PeerRecord, RegionError, TaskError, region_of};
+use crate::types::{ApplyingRecord, PeerRecord, RegionError, TaskError, Tombstones, region_of};
 
 /// An input to the Raft loop.
 pub(crate) enum Input {
@@ -85,6 +85,8 @@ pub(crate) enum LifecycleInput {
     Ingest { record: Box<ApplyingRecord>, reply: EventReply },
     /// Rebuilds a region from its force leader.
     Rebuild { region: RegionId, how: Rebuild, reply: EventReply },
+    /// Takes over the tombstones of a shard that is removed.
+    AdoptTombstones { tombstones: Tombstones, reply: EventReply },
 }
 
 /// What unsafe recovery makes of a force leader.
@@ -107,6 +109,7 @@ impl LifecycleInput {
             LifecycleInput::Create { region, reply } => (RegionId(region.id), reply),
             LifecycleInput::Install { record, reply, .. } => (region_of(&record), reply),
             LifecycleInput::Ingest { record, reply } => (record.peer.as_ref().map_or(RegionId(0), region_of), reply),
+            LifecycleInput::AdoptTombstones { reply, .. } => (RegionId(0), reply),
             LifecycleInput::MigrateOut { region, reply }
             | LifecycleInput::Destroy { region, reply, .. }
             | LifecycleInput::Rebuild { region, reply, .. } => (region, reply),

@@ -69,6 +69,7 @@ pub fn take_load(host: &CoreHost, requests: proto::corepb::RequestStats) -> Core
         busy_nanos_total: executor::metrics().busy_nanos_total.iter().map(std::cell::Cell::get).sum(),
         peer_count: shards.iter().map(|shard| shard.regions()).sum(),
         peers: shards.iter().flat_map(|shard| shard.load.take_report(shard.ctx.id, &shard.peers)).collect(),
+        forwarded: host.forwarded.take(),
         requests,
     }
 }

@@ -86,6 +86,13 @@ pub struct ShardConfig {
     pub raft_queue_bytes: usize,
     /// The cores that connect to each other store; 0 to choose by the number of cores.
     pub raft_connections: usize,
+    /// The node's limit on small log writes (`basalt.log-writes-per-second`). 0 follows the disk.
+    pub log_writes_per_second: u64,
+    /// How long leaders wait for their own log write before they go on with their followers alone.
+    #[default(Duration::from_millis(10))]
+    pub slow_log_write: Duration,
+    /// Only for tests: the node registers like release 0.2.0, which closes the version gate.
+    pub poses_as_old_release: bool,
     /// Bytes of large requests that a core processes at a time.
     #[default(256 << 20)]
     pub request_bytes: u64,

@@ -19,6 +19,16 @@ pub enum InjectedBug {
     SplitBeforeRecord,
     /// A region accepts writes while it is copied to another shard.
     MigrateWithoutFreeze,
+    /// The target of a migration keeps the deleted keys of linked SSTs.
+    LinkedSstsNotCompared,
+    /// The engine does not record that it may be ahead of the log.
+    UnloggedApplyNotMarked,
+    /// A removed shard takes its tombstones along.
+    RemovedShardLosesTombstones,
+    /// A lease counts from the arrival of the beacon that confirms its promises.
+    PromiseStartsAtResponse,
+    /// The promise of one follower supports a lease.
+    PromisesWithoutQuorum,
     /// The log records flushes that did not happen.
     FlushLoggedButNotDone,
     /// A new leader serves reads before it has applied all committed entries.

@@ -61,6 +61,8 @@ pub(super) struct Link {
     pub(super) membership_changes: u32,
     /// Indexed by shard id.
     pub(super) shards: Vec<RemoteShard>,
+    /// How many of them the store still has.
+    pub(super) shard_count: usize,
     pub(super) promises: Promises,
     /// The typical duration of the store's log writes, if it has had enough of them.
     pub(super) log_latency: Option<Duration>,
@@ -77,6 +79,16 @@ pub(crate) struct Links {
 }
 
 impl Links {
+    /// Returns whether the node shares no region with another store.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.stores.is_empty()
+    }
+
+    /// Returns the time since the last beacon from `store`.
+    pub(crate) fn silence(&self, store: StoreId) -> Option<Duration> {
+        self.stores.get(&store).map(|link| executor::now().since(link.received_at))
+    }
+
     pub(crate) fn shard(&self, store: StoreId, shard: u32) -> Option<&RemoteShard> {
         self.stores.get(&store)?.shards.get(shard as usize)
     }
@@ -97,7 +109,8 @@ impl Links {
 
     /// Returns whether all shards of `store` are live.
     pub(crate) fn is_healthy(&self, store: StoreId) -> bool {
-        self.is_reachable(store) && self.stores[&store].shards.iter().all(|shard| shard.is_live)
+        let are_live = |link: &Link| link.shards.iter().take(link.shard_count).all(|shard| shard.is_live);
+        self.is_reachable(store) && are_live(&self.stores[&store])
     }
 
     /// Returns the ids of the stores that are not [healthy](Links::is_healthy).

@@ -109,6 +109,17 @@ impl Liveness {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Lets the beacons list `shard`, as hung until its first tick.
+    pub(crate) fn add_shard(&self, shard: ShardId) {
+        self.lock().shard(shard);
+    }
+
+    /// Records that `shard` has been removed, so that it does not count as hung.
+    pub(crate) fn retire_shard(&self, shard: ShardId) {
+        let mut state = self.lock();
+        *state.shard(shard) = LocalShard { epoch: state.shard(shard).epoch.max(1), ..LocalShard::default() };
+    }
+
     /// Starts sending beacons to `store`.
     pub(crate) fn add_store(&self, store: StoreId) {
         link_to(&mut self.lock().links, store);
@@ -141,11 +152,7 @@ impl Liveness {
         (now, clocks): (Instant, Option<Clocks>),
     ) -> LivenessTick {
         let mut state = self.lock();
-        let index = shard.0 as usize;
-        if state.shards.len() <= index {
-            state.shards.resize(index + 1, LocalShard::default());
-        }
-        let local = &mut state.shards[index];
+        let local = state.shard(shard);
         let was_hung = local.is_hung(config);
         local.epoch = local.epoch.wrapping_add(u32::from(was_hung)).max(1);
         local.missed_rounds = skipped_ticks.map(|_| 0);
@@ -183,6 +190,7 @@ impl Liveness {
             link.promises.receive(update, now);
         }
         let mut has_changed = std::mem::replace(&mut link.disk_usage, message.disk_usage()) != message.disk_usage();
+        link.shard_count = beacon.epochs.len();
         link.shards.resize(link.shards.len().max(beacon.epochs.len()), RemoteShard::default());
         for (index, shard) in link.shards.iter_mut().enumerate() {
             let epoch = beacon.epochs.get(index).copied().filter(|epoch| is_heard && *epoch != 0);
@@ -215,6 +223,11 @@ fn update_shard(shard: &mut RemoteShard, beacon: &Beacon, epoch: Option<u32>, no
 }
 
 impl State {
+    fn shard(&mut self, shard: ShardId) -> &mut LocalShard {
+        self.shards.resize(self.shards.len().max(shard.0 as usize + 1), LocalShard::default());
+        &mut self.shards[shard.0 as usize]
+    }
+
     fn compare_log_latency(&mut self) {
         let latency = self.log_latency.typical();
         self.links.log_latency = latency;

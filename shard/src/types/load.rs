@@ -97,6 +97,8 @@ pub struct CoreLoad {
     pub peer_count: usize,
     /// The peers that had load since the last report.
     pub peers: Vec<PeerLoad>,
+    /// The number of requests that it has passed to other cores since the last report.
+    pub forwarded: u64,
     /// The requests that have finished since the last report.
     pub requests: corepb::RequestStats,
 }

@@ -11,12 +11,16 @@ base::metrics! {
         Counter proposals_total "Entries proposed.";
         Counter applied_total "Entries applied.";
         Counter log_commits_total "Log commits, each one durable write.";
+        Counter log_waits_total "Log writes that waited for the node's budget of writes.";
+        Counter log_overtakes_total "Turns in which leaders applied committed entries ahead of a slow log write.";
         Counter engine_refusals_total "Engine writes that were refused because they would block, and retried.";
         Counter flushes_total "Flushes that the shard requested.";
         Counter flushes_refused_total "Flushes that failed for lack of disk space. They are retried.";
         Counter splits_total "Splits applied.";
         Counter load_splits_total "Hot regions that this shard's leaders have split.";
         Counter moves_in_total "Regions that migrated in from another shard.";
+        Counter move_linked_bytes_total "Bytes of SSTs that incoming migrations have linked.";
+        Counter move_written_bytes_total "Bytes of keys and values that incoming migrations have written.";
         Counter merges_total "Merges committed.";
         Counter merge_rollbacks_total "Merges rolled back.";
         Counter row_hits_total "Point reads served from the row cache.";

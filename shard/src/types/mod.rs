@@ -14,6 +14,7 @@ pub(crate) mod key_ranges;
 pub(crate) mod links;
 pub(crate) mod liveness;
 pub(crate) mod load;
+pub(crate) mod log_budget;
 pub(crate) mod log_latency;
 pub(crate) mod metrics;
 pub(crate) mod operator;
@@ -46,11 +47,11 @@ pub(crate) use operator::{Operator, SplitOperator};
 pub(crate) use peer_registry::{PeerRegistry, Presence};
 pub(crate) use promises::{Promise, PromiseRecord};
 pub(crate) use range_index::RangeIndex;
-pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch};
+pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch, Unlogged};
 pub(crate) use records::{
-    ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY, ShardState,
-    SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record, log_entry, peer_extra_key,
-    put_event, region_of,
+    AHEAD_OF_LOG_KEY, ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord,
+    SHARD_STATE_KEY, ShardState, SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record,
+    log_entry, peer_extra_key, put_event, region_of,
 };
 pub(crate) use removed_stores::RemovedStores;
 pub(crate) use report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};

@@ -40,6 +40,14 @@ pub(crate) struct AfterLog {
     pub(crate) conf_changes: Vec<(RegionId, Vec<metapb::Peer>)>,
 }
 
+/// Records that have arisen during a log write, and what waits for them.
+#[derive(Default)]
+pub(crate) struct Unlogged {
+    records: Vec<Record>,
+    persisted: Vec<(RegionId, u64)>,
+    messages: Vec<(StoreId, raft_serverpb::RaftMessage)>,
+}
+
 impl ReadyBatch {
     pub(crate) fn new(last_request_id: u64) -> ReadyBatch {
         ReadyBatch { last_request_id, ..ReadyBatch::default() }
@@ -78,6 +86,32 @@ impl ReadyBatch {
 
     pub(crate) fn add_persisted(&mut self, region: RegionId, number: u64) {
         self.persisted.push((region, number));
+    }
+
+    /// Returns the regions that wait for a log write.
+    pub(crate) fn persisting(&self) -> impl Iterator<Item = RegionId> {
+        self.persisted.iter().map(|(region, _)| *region)
+    }
+
+    /// Returns how many acknowledgements and messages wait for the log write that starts now.
+    pub(crate) fn waiting(&self) -> (usize, usize) {
+        (self.persisted.len(), self.after_log.messages.len())
+    }
+
+    /// Takes out what was added since [`waiting`](Self::waiting), unless no record was.
+    pub(crate) fn take_unlogged(&mut self, (persisted, messages): (usize, usize)) -> Option<Unlogged> {
+        (!self.records.is_empty()).then(|| Unlogged {
+            records: std::mem::take(&mut self.records),
+            persisted: self.persisted.split_off(persisted),
+            messages: self.after_log.messages.split_off(messages),
+        })
+    }
+
+    /// Returns `unlogged` to the batch, for the next log write.
+    pub(crate) fn restore(&mut self, Unlogged { records, persisted, messages }: Unlogged) {
+        self.records.splice(..0, records);
+        self.persisted.splice(..0, persisted);
+        self.after_log.messages.splice(..0, messages);
     }
 
     pub(crate) fn take_persisted(&mut self) -> Vec<(RegionId, u64)> {

@@ -161,6 +161,10 @@ pub struct ShardState {
 /// Key of [`ShardState`] in the Raft CF.
 pub const SHARD_STATE_KEY: &[u8] = &[0x01, 0x04];
 
+/// This key is in the Raft CF while the engine may have applied entries that are not durable in the log. Its value is
+/// the sequence number of the log's last durable block.
+pub(crate) const AHEAD_OF_LOG_KEY: &[u8] = &[0x01, 0x06];
+
 /// Returns the key of a region's [`PeerExtra`] in the Raft CF.
 pub(crate) fn peer_extra_key(region: RegionId) -> [u8; 11] {
     let mut key = base::keys::region_state(region);

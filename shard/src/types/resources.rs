@@ -10,6 +10,7 @@ use crate::types::background_limit::BackgroundLimit;
 use crate::types::destroyed_ranges::DestroyedRanges;
 use crate::types::disk_usage::DiskGauge;
 use crate::types::liveness::Liveness;
+use crate::types::log_budget::LogBudget;
 use crate::types::overload::OverloadGauge;
 use crate::types::peer_registry::PeerRegistry;
 use crate::types::removed_stores::RemovedStores;
@@ -53,6 +54,7 @@ pub struct NodeResources {
     pub version_gate: VersionGate,
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
+    pub(crate) log_budget: LogBudget,
     pub(crate) peers: Arc<PeerRegistry>,
 }
 
@@ -80,6 +82,7 @@ impl NodeResources {
             version_gate: VersionGate::default(),
             peers: Arc::default(),
             liveness,
+            log_budget: LogBudget::default(),
         })
     }
 

@@ -55,8 +55,9 @@ pub struct HotPeer {
 pub struct CoreView {
     /// The load of its peers.
     pub load: f64,
-    /// The fraction of the last interval in which the core worked. This includes the cost of its connections, which no
-    /// move changes, so it is only displayed.
+    /// The further load of its connections.
+    pub connection_load: f64,
+    /// The fraction of the last interval in which the core worked.
     pub busy: f64,
     /// The number of peers, idle ones included.
     pub peer_count: u64,
@@ -96,7 +97,12 @@ impl Report {
         };
         self.peers.extend(peers.map(hot_peer).filter(|peer| peer.load >= HOT_PEER_MIN).map(|peer| (peer.region, peer)));
         let busy = (core.busy_ms as f64 / 1000.0 / seconds).min(1.0);
-        self.cores.push(CoreView { load, busy, peer_count: core.peer_count });
+        self.cores.push(CoreView {
+            load,
+            connection_load: core.connection_load as f64 / seconds,
+            busy,
+            peer_count: core.peer_count,
+        });
     }
 }
 
@@ -160,8 +166,9 @@ impl StoreLoad {
 
     fn smooth(&mut self) {
         for (index, core) in self.current.cores.iter_mut().enumerate() {
-            let loads = self.window.iter().filter_map(|report| report.cores.get(index)).map(|core| core.load);
-            core.load = median(loads).unwrap_or(core.load);
+            let history = self.window.iter().filter_map(|report| report.cores.get(index));
+            core.load = median(history.clone().map(|core| core.load)).unwrap_or(core.load);
+            core.connection_load = median(history.map(|core| core.connection_load)).unwrap_or(core.connection_load);
         }
         for peer in self.current.peers.values_mut() {
             let history = self.window.iter().filter_map(|report| report.peers.get(&peer.region));
@@ -208,7 +215,7 @@ impl Loads {
     /// Returns whether a core of `store` is far enough above the cluster's mean to be worth any move.
     pub(super) fn has_busy_core(&self, store: &StoreLoad) -> bool {
         let limit = self.total / self.cores as f64 * store.tolerance().busiest_core_above;
-        store.cores().iter().any(|core| core.load > limit)
+        store.cores().iter().any(|core| core.load + core.connection_load > limit)
     }
 
     pub(super) fn record(&mut self, now: Instant, request: &CoreHeartbeatRequest) -> Result<(), ReportError> {

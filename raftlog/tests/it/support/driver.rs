@@ -233,7 +233,11 @@ impl Driver {
             peers.insert(region, (state.peer, applied));
         }
         let last_event = self.acknowledged.lifecycle.last_key_value();
-        self.engine = EngineState { peers, last_event: last_event.map_or(self.engine.last_event, |(&event, _)| event) };
+        self.engine = EngineState {
+            peers,
+            ahead_of: None,
+            last_event: last_event.map_or(self.engine.last_event, |(&event, _)| event),
+        };
         self.report_flush();
     }
 

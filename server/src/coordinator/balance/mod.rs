@@ -28,16 +28,21 @@ const BALANCE_PERIOD: Duration = Duration::from_secs(1);
 /// The pause after a failed migration.
 const FAILURE_BACKOFF: Duration = Duration::from_millis(100);
 
+/// When a region tries again to leave a draining shard. Other migrations get their turn meanwhile.
+const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(15);
+
 /// Why a region migrates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
     Load,
     Count,
     Operator,
+    Drain,
 }
 
 impl Cause {
-    const ALL: [(Cause, &'static str); 3] = [(Cause::Load, "load"), (Cause::Count, "number"), (Cause::Operator, "pd")];
+    const ALL: [(Cause, &'static str); 4] =
+        [(Cause::Load, "load"), (Cause::Count, "number"), (Cause::Operator, "pd"), (Cause::Drain, "drain")];
 }
 
 /// The balancer's state and counters.
@@ -76,12 +81,13 @@ impl Balancer {
 base::metrics! {
     pub(crate) const BALANCER_METRICS("basalt_region_", ["core"]) = |counts: Balancer| {
         Counter moves_total["why"]
-            "Migrations between shards, to balance the `load` or the `number` of regions, or for an operator of `pd`."
+            "Migrations between shards, to balance the `load` or the `number` of regions, for `pd`, or to `drain` one."
             = Samples::labelled(Cause::ALL.map(|(cause, name)| ([name], counts.moves_total[cause as usize].get())));
     }
 }
 
-/// Reserves the next migration: one of PD's, the one proposed for load, or one that evens out region counts.
+/// Reserves the next migration: one of PD's, the one proposed for load, or one that drains a shard or evens out
+/// region counts.
 fn next_migration(coordinator: &Coordinator) -> Option<(MigrationTicket, Cause)> {
     let now = executor::now();
     let mut pd_moves = coordinator.balancer.pd_moves.borrow_mut();
@@ -103,7 +109,14 @@ fn next_migration(coordinator: &Coordinator) -> Option<(MigrationTicket, Cause)>
         return Some((ticket, Cause::Load));
     }
     let policy = coordinator.balancer.policy.borrow();
-    let ticket = coordinator.regions.reserve_balancing(|region, target| {
+    let draining = coordinator.regions.reserve_draining(|region| {
+        coordinator.balancer.is_blocked.set(true);
+        !coordinator.merges.is_pinned(region) && !policy.is_cooling_down(now, region)
+    });
+    if let Some(ticket) = draining {
+        return Some((ticket, Cause::Drain));
+    }
+    let ticket = coordinator.regions.reserve_balancing(policy.is_node_idle(), |region, target| {
         coordinator.balancer.is_blocked.set(true);
         let stays = coordinator.merges.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
         if stays { None } else { policy.migration_cost(now, region, target) }
@@ -158,6 +171,11 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
                 tracing::debug!(?ticket, ?cause, "migrated a region");
                 balancer.moves_total[cause as usize].update(|total| total + 1);
                 balancer.policy.borrow_mut().record_migration(executor::now(), ticket.region);
+            }
+            Err(error) if cause == Cause::Drain => {
+                tracing::info!(region = %ticket.region, shard = %ticket.source, %error, "a region cannot leave its draining shard yet");
+                balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, DRAIN_RETRY_DELAY);
+                executor::sleep(FAILURE_BACKOFF).await;
             }
             Err(error) => {
                 tracing::debug!(?ticket, %error, "failed to migrate a region");

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A region's *load* is counted per round, in units of about one request: one per read, write or applied Raft entry,
-//! plus one per 16 keys and per 4 KiB. A core's load is the sum over its regions.
+//! plus one per 16 keys and per 4 KiB. A core's load is the sum over its regions, plus the load of its connections.
 //!
 //! The policy is pure: the caller passes in the load and the time. It proposes one migration at a time, and only if the
 //! higher load of the two cores drops by at least 10%, so a single hot region stays in place.
@@ -54,7 +54,9 @@ pub struct BalancePolicy {
     regions: BTreeMap<RegionId, (ShardId, u64)>,
     /// The load per core.
     loads: BTreeMap<CoreId, u64>,
-    /// The sum of `loads`.
+    /// The part of it that comes from connections, indexed by core.
+    connection_loads: Vec<u64>,
+    /// The load of all regions.
     total: u64,
     /// The overloaded core, and for how many rounds it has been overloaded.
     overloaded: Option<(CoreId, u32)>,
@@ -116,14 +118,14 @@ impl BalancePolicy {
         self.start_cooldown(now, region, FAILURE_COOLDOWN);
     }
 
-    fn start_cooldown(&mut self, now: Instant, region: RegionId, cooldown: Duration) {
+    pub(super) fn start_cooldown(&mut self, now: Instant, region: RegionId, cooldown: Duration) {
         self.cooldowns.retain(|_, until| now < *until);
         self.cooldowns.insert(region, now + cooldown);
     }
 
     /// Returns the load that `region` would add to `target`, or `None` if it is cooling down or would overload it.
     pub fn migration_cost(&self, now: Instant, region: RegionId, target: ShardId) -> Option<u64> {
-        if self.cooldowns.get(&region).is_some_and(|until| now < *until) {
+        if self.is_cooling_down(now, region) {
             return None;
         }
         let region_load = self.regions.get(&region).map_or(0, |(_, region_load)| *region_load);
@@ -135,9 +137,22 @@ impl BalancePolicy {
         (!self.is_overloaded(load + region_load)).then_some(region_load)
     }
 
+    pub(super) fn is_cooling_down(&self, now: Instant, region: RegionId) -> bool {
+        self.cooldowns.get(&region).is_some_and(|until| now < *until)
+    }
+
+    pub(super) fn is_node_idle(&self) -> bool {
+        self.total < self.config.load_min
+    }
+
+    /// Sets the load that its connections add to each core in the next round.
+    pub(super) fn set_connection_loads(&mut self, loads: Vec<u64>) {
+        self.connection_loads = loads;
+    }
+
     /// Returns whether the place of `region` does not matter for the load: it has none, or the node has little.
     pub(super) fn is_idle(&self, region: RegionId) -> bool {
-        !self.regions.contains_key(&region) || self.total < self.config.load_min
+        !self.regions.contains_key(&region) || self.is_node_idle()
     }
 
     /// Averages each region's old and new load. A region without history takes its new load.
@@ -162,6 +177,9 @@ impl BalancePolicy {
             }
         }
         self.total = self.loads.values().sum();
+        for (core, load) in &mut self.loads {
+            *load += self.connection_loads.get(usize::from(core.0)).unwrap_or(&0);
+        }
     }
 
     fn is_overloaded(&self, load: u64) -> bool {
@@ -169,9 +187,11 @@ impl BalancePolicy {
         load * cores * 100 > total * u128::from(self.config.overload_percent)
     }
 
-    /// Returns the busiest core if it is overloaded.
+    /// Returns the busiest core that has active regions, if it is overloaded.
     fn overloaded_core(&self) -> Option<CoreId> {
-        let (core, load) = self.loads.iter().max_by_key(|(core, load)| (**load, std::cmp::Reverse(**core)))?;
+        let has_regions = |(core, load): &(&CoreId, &u64)| Some(*load) > self.connection_loads.get(usize::from(core.0));
+        let (core, load) =
+            self.loads.iter().filter(has_regions).max_by_key(|(core, load)| (**load, std::cmp::Reverse(**core)))?;
         (self.total >= self.config.load_min && self.is_overloaded(*load)).then_some(*core)
     }
 
@@ -219,6 +239,19 @@ mod tests {
             policy.record_split(&[RegionId(3), RegionId(1)]);
             policy.record_split(&[RegionId(4), RegionId(2)]);
             assert_eq!([1, 2, 3, 4].map(|id| policy.is_idle(RegionId(id))), [false, true, is_part_idle, true]);
+        }
+    }
+
+    #[test]
+    fn regions_leave_a_core_that_its_connections_keep_busy() {
+        for (connections, source) in [(0, None), (6000, Some(1))] {
+            let config = BalanceConfig { rounds: 1, ..BalanceConfig::default() };
+            let mut policy = BalancePolicy::new(config, (0..4).map(|id| (ShardId(id), CoreId(id as u16))));
+            let loads: Vec<_> = (0..8)
+                .map(|id| RegionLoad { shard: ShardId(id % 4), region: RegionId(id.into()), load: 2000 })
+                .collect();
+            policy.set_connection_loads(vec![0, connections, 0, 0]);
+            assert_eq!(policy.run_round(Instant(0), &loads, |_| true).map(|plan| plan.region.0 % 4), source);
         }
     }
 }

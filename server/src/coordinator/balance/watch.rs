@@ -51,13 +51,26 @@ async fn take_loads(coordinator: &Coordinator) -> Option<Vec<CoreLoad>> {
     Some(loads)
 }
 
+/// Returns the load that its connections add to each core. Parsing a request for another core and sending the response
+/// count as half of a request. With evenly spread connections, each core forwards about the mean load, so only the excess
+/// counts.
+fn connection_loads(cores: &[CoreLoad]) -> Vec<u64> {
+    let mean =
+        cores.iter().flat_map(|core| &core.peers).map(|peer| peer.load.units()).sum::<u64>() / cores.len() as u64;
+    cores.iter().map(|core| core.forwarded.saturating_sub(mean) / 2).collect()
+}
+
 /// Reports the load to PD and queues its moves. `busy_before` has each core's busy time at the previous sample.
 async fn report_cores(coordinator: &Coordinator, cores: &[CoreLoad], busy_before: &[u64], elapsed: Duration) {
     let results = coordinator.balancer.pd_moves.borrow().results_to_report(executor::now());
     let (Some(results), Ok(pd), Ok(host)) = (results, coordinator.pd(), coordinator.host()) else { return };
+    let connections = connection_loads(cores);
     let describe = |(core, load): (usize, &CoreLoad)| {
         let busy = busy_before.get(core).map_or(0, |before| load.busy_nanos_total.saturating_sub(*before));
-        describe_core(core as u32, load, Duration::from_nanos(busy))
+        corepb::CoreLoad {
+            connection_load: connections[core],
+            ..describe_core(core as u32, load, Duration::from_nanos(busy))
+        }
     };
     let reported = results.len();
     let request = corepb::CoreHeartbeatRequest {
@@ -89,7 +102,13 @@ fn check_load(coordinator: &Coordinator, cores: &[CoreLoad]) {
     let may_migrate = |region| {
         is_in_charge && !coordinator.merges.is_pinned(region) && !coordinator.regions.map().is_migrating(region)
     };
-    let proposal = coordinator.balancer.policy.borrow_mut().run_round(now, &loads, may_migrate);
+    let mut policy = coordinator.balancer.policy.borrow_mut();
+    let was_idle = policy.is_node_idle();
+    policy.set_connection_loads(connection_loads(cores));
+    let proposal = policy.run_round(now, &loads, may_migrate);
+    if policy.is_node_idle() && !was_idle {
+        coordinator.balancer.wake();
+    }
     if let Some(proposal) = proposal {
         tracing::info!(
             region = proposal.region.0,

@@ -62,8 +62,26 @@ impl LocalRegions {
     }
 
     /// Reserves the cheapest migration that evens out the region counts.
-    pub(super) fn reserve_balancing(&self, cost: impl Fn(RegionId, ShardId) -> Option<u64>) -> Option<MigrationTicket> {
-        self.map.borrow_mut().next_balancing_migration(cost)
+    pub(super) fn reserve_balancing(
+        &self,
+        is_idle: bool,
+        cost: impl Fn(RegionId, ShardId) -> Option<u64>,
+    ) -> Option<MigrationTicket> {
+        self.map.borrow_mut().next_balancing_migration(is_idle, cost)
+    }
+
+    /// Reserves a migration away from a draining shard.
+    pub(super) fn reserve_draining(&self, may_migrate: impl Fn(RegionId) -> bool) -> Option<MigrationTicket> {
+        self.map.borrow_mut().next_draining_migration(may_migrate)
+    }
+
+    /// Closes a draining shard for good if it is empty. Returns whether it did.
+    pub(crate) async fn retire(&self, host: &shard::CoreHost, shard: ShardId) -> bool {
+        if !self.map.borrow_mut().exclude_if_empty(shard) {
+            return false;
+        }
+        let retired = shard::retire_shard(host, shard).await;
+        retired.inspect_err(|_| self.map.borrow_mut().resume_draining(shard)).is_ok()
     }
 
     /// Reserves the range of a peer that is about to be created, and chooses its shard.

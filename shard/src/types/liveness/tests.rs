@@ -100,3 +100,12 @@ fn malformed_beacons_are_ignored() {
     }
     assert!(node.lock().links.stores.is_empty());
 }
+
+#[test]
+fn a_store_stays_healthy_without_a_removed_shard() {
+    let mut pair = Pair::connected();
+    pair.second.retire_shard(ShardId(1));
+    assert!(pair.run(1, (true, true)).is_healthy(SECOND));
+    pair.second = node(21, FIRST);
+    assert!(pair.run(1, (true, true)).is_healthy(SECOND), "after a restart");
+}

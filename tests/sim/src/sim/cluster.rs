@@ -396,6 +396,7 @@ impl Cluster {
                 false => 4,
             };
             config.cores = self.prng.range(1, most + 1) as usize;
+            config.shard.poses_as_old_release = self.plan.is_mixed() && self.prng.one_in(20);
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();

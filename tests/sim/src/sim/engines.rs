@@ -26,7 +26,7 @@ pub(super) struct SimEngineSource {
 #[derive(Default)]
 struct SourceState {
     disks: BTreeMap<ShardId, SimEngineDisk>,
-    open: Vec<SimEngine>,
+    open: BTreeMap<ShardId, SimEngine>,
     opens: u64,
     seed: u64,
     faults: SimEngineFaults,
@@ -64,7 +64,7 @@ impl SimEngineSource {
     /// Kills the open engines, as the end of their process would.
     pub(super) fn kill(&self) {
         let open = self.with(|state| std::mem::take(&mut state.open));
-        open.iter().for_each(SimEngine::kill);
+        open.values().for_each(SimEngine::kill);
     }
 
     /// Makes one write in `one_in` hit a background error.
@@ -80,7 +80,7 @@ impl SimEngineSource {
     /// Changes the fault rates of the open engines.
     pub(super) fn update_faults(&self, change: &dyn Fn(SimEngineFaults) -> SimEngineFaults) {
         let (engines, faults) = self.with(|state| (state.open.clone(), state.faults));
-        engines.iter().for_each(|engine| engine.set_faults(change(faults)));
+        engines.values().for_each(|engine| engine.set_faults(change(faults)));
     }
 
     /// Returns whether a durable value on any disk starts with `prefix`.
@@ -103,7 +103,7 @@ impl SimEngineSource {
 
     /// Returns the engines of the node's current process.
     pub(super) fn current(&self) -> Vec<Engine> {
-        self.with(|state| state.open.iter().cloned().map(Engine::Sim).collect())
+        self.with(|state| state.open.values().cloned().map(Engine::Sim).collect())
     }
 
     /// Returns the number of clones of this source, including `self`.
@@ -129,9 +129,13 @@ impl EngineSource for SimEngineSource {
             let disk = state.disks.entry(shard).or_insert(new);
             let engine = SimEngine::open(disk, seed, state.faults).map_err(|error| error.to_string())?;
             state.ttl.iter().for_each(|filter| engine.set_ttl_filter(filter.clone()));
-            state.open.push(engine.clone());
+            state.open.insert(shard, engine.clone());
             Ok(engine.into())
         })
+    }
+
+    fn on_removal(&self, shard: ShardId) {
+        self.with(|state| (state.disks.remove(&shard), state.open.remove(&shard)));
     }
 
     fn tick(&self, unix_seconds: u64) {

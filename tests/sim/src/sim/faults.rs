@@ -89,6 +89,10 @@ pub enum Fault {
     NarrowLink,
     /// All nodes except a leader's are paused.
     FrozenFollowers,
+    /// One core of a node runs nothing.
+    HungCore,
+    /// The power fails on a leader whose disk alone is slow.
+    KillSlowLeader,
 }
 
 /// Builds a table row from the weights for [`Focus::Any`], `Leaders`, `Crashes` and `Membership`.
@@ -100,7 +104,7 @@ const fn weights(fault: Fault, [any, leaders, crashes, membership]: [u64; 4]) ->
     FaultWeights { fault, any, leaders, crashes, membership, needs_several_nodes: !suits_one_node }
 }
 
-const WEIGHTS: [FaultWeights; 33] = [
+const WEIGHTS: [FaultWeights; 35] = [
     weights(Fault::Kill, [5, 1, 8, 4]),
     weights(Fault::KillMany, [2, 0, 8, 2]),
     weights(Fault::Stop, [1, 1, 1, 1]),
@@ -134,6 +138,8 @@ const WEIGHTS: [FaultWeights; 33] = [
     weights(Fault::PdClockStep, [2, 0, 2, 1]),
     weights(Fault::NarrowLink, [2, 3, 0, 2]),
     weights(Fault::FrozenFollowers, [1, 4, 0, 1]),
+    weights(Fault::HungCore, [1, 2, 0, 1]),
+    weights(Fault::KillSlowLeader, [2, 1, 3, 1]),
 ];
 
 fn draw(prng: &mut Prng, focus: Focus, nodes: usize) -> Fault {
@@ -287,6 +293,8 @@ impl Cluster {
             Fault::PdClockStep => self.step_pd_clock(),
             Fault::NarrowLink => self.narrow_links(index),
             Fault::FrozenFollowers => self.freeze_followers(),
+            Fault::HungCore => self.hang_core(node),
+            Fault::KillSlowLeader => self.kill_slow_leader(),
         }
     }
 

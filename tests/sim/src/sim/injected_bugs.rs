@@ -30,6 +30,11 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::FlushLoggedButNotDone
         | Bug::NoLatches
         | Bug::MigrateWithoutRecord => (1, Focus::Crashes),
+        Bug::LinkedSstsNotCompared => (1, Focus::Crashes),
+        Bug::UnloggedApplyNotMarked => (3, Focus::Crashes),
+        Bug::RemovedShardLosesTombstones => (4, Focus::Membership),
+        Bug::PromiseStartsAtResponse => (3, Focus::Leaders),
+        Bug::PromisesWithoutQuorum => (5, Focus::Leaders),
         Bug::StaleRowCache => (1, Focus::Leaders),
         Bug::NewLeaderReadsBeforeApply => (1, Focus::Leaders),
         Bug::AckBeforeSync | Bug::AckBeforeCommit | Bug::TsoBoundNotPersisted => (3, Focus::Crashes),
@@ -92,7 +97,11 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
         InjectedBug::LeaseTooLong | InjectedBug::LeaseRenewedWithoutQuorum => Some(Fault::IsolateLeader),
         InjectedBug::WithdrawalNotSent | InjectedBug::WithdrawalIgnoresLease => Some(Fault::MutedLeader),
         InjectedBug::CasSkipsTermCheck => Some(Fault::TransferAndBack),
-        InjectedBug::LeaseStartsAtResponse => Some(Fault::DelayedResponses),
+        InjectedBug::UnloggedApplyNotMarked => Some(Fault::KillSlowLeader),
+        InjectedBug::RemovedShardLosesTombstones => Some(Fault::Kill),
+        InjectedBug::LeaseStartsAtResponse
+        | InjectedBug::PromiseStartsAtResponse
+        | InjectedBug::PromisesWithoutQuorum => Some(Fault::DelayedResponses),
         InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),
         InjectedBug::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,

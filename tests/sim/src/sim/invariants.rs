@@ -47,6 +47,7 @@ impl Leaders {
 /// The current and the destroyed peers of each store, as region and peer ids.
 #[derive(Debug, Default)]
 pub(super) struct PeerHistory {
+    known_regions: BTreeMap<StoreId, BTreeSet<RegionId>>,
     stores: BTreeMap<StoreId, (Peers, Peers)>,
 }
 
@@ -56,10 +57,16 @@ impl PeerHistory {
     /// Records a node's peers. A peer's destruction is durable before the engine shows it, so no fault may undo it.
     ///
     /// # Errors
-    /// Names a destroyed peer that has reappeared.
+    /// Names a destroyed peer that has reappeared, or a tombstone that is lost.
     pub(super) fn record(&mut self, view: &NodeView) -> Result<(), String> {
         // Skip the node if an engine has closed in the meantime.
         let Ok(current) = view.peers() else { return Ok(()) };
+        if let Ok(known) = view.known_regions()
+            && let Some(before) = self.known_regions.insert(view.store, known.clone())
+            && let Some(region) = before.difference(&known).next()
+        {
+            return Err(format!("store {} has neither a peer nor a tombstone of region {region}", view.store));
+        }
         let (present, destroyed) = self.stores.entry(view.store).or_default();
         destroyed.extend(present.difference(&current));
         *present = current;
@@ -83,6 +90,20 @@ struct Replica<'a> {
 }
 
 impl NodeView {
+    /// Returns the regions that have a peer or a tombstone.
+    fn known_regions(&self) -> Result<BTreeSet<RegionId>, engine::ReadError> {
+        let mut regions = BTreeSet::new();
+        for engine in &self.engines {
+            let mut iter = engine.snapshot().iter(Cf::Raft, &[0x01, 0x03], &[0x01, 0x04], Tier::Disk, false);
+            let mut entry = iter.first()?;
+            while let Some((key, _)) = entry {
+                regions.extend(base::keys::decode_region_state(key));
+                entry = iter.next()?;
+            }
+        }
+        Ok(regions)
+    }
+
     pub(super) fn belongs_to(&self, node: &ClusterNode) -> bool {
         node.serving_store.load(Ordering::Relaxed) == self.store.0
     }

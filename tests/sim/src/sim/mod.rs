@@ -25,6 +25,7 @@ mod leader;
 mod light_load_scenarios;
 mod liveness_scenarios;
 mod log_corruption;
+mod many_cores_scenarios;
 pub mod mixed;
 mod multi_step_faults;
 mod node_config;

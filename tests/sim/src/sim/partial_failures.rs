@@ -3,6 +3,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use engine::sim::SimEngineFaults;
 use executor::sim::SimNode;
 
 use super::cluster::Cluster;
@@ -104,5 +105,23 @@ impl Cluster {
         let duration = self.election_timeout() * 3 + Duration::from_millis(self.prng.below(1500));
         self.other_nodes(leader.node).into_iter().for_each(|node| self.sim.pause(node, duration));
         self.run_for(duration);
+    }
+
+    pub(super) fn hang_core(&mut self, node: SimNode) {
+        let duration = Duration::from_millis(self.prng.range(100, 5000));
+        self.sim.hang_core(node, self.prng.below(12) as usize, duration);
+        self.run_for(duration);
+    }
+
+    /// The leader's engine flushes entries that only its followers have logged.
+    pub(super) fn kill_slow_leader(&mut self) {
+        let Some(leader) = self.hot_key_leader() else { return };
+        let node = self.nodes[leader.node].sim;
+        self.sim.disk(node).slow(Duration::from_millis(self.prng.range(20, 200)));
+        self.nodes[leader.node].engines.update_faults(&|faults| SimEngineFaults { flush_one_in: 2, ..faults });
+        self.wait_ms(100, 1500);
+        self.sim.kill(node);
+        self.sim.disk(node).slow(Duration::ZERO);
+        self.restart_node(leader.node);
     }
 }

@@ -3,6 +3,7 @@
 mod backups;
 mod comparison;
 mod import_quorum;
+mod many_cores;
 mod mixed;
 mod pd_cancellation;
 mod pd_heartbeats;

@@ -25,11 +25,17 @@ fn key(number: usize) -> String {
     format!("key-{number:07}")
 }
 
+/// Returns a value that does not compress.
+fn value(number: usize) -> Vec<u8> {
+    let mut prng = base::Prng::new(number as u64);
+    (0..VALUE_BYTES / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect()
+}
+
 /// Writes `mebibytes` of values and starts the probes. Returns the number of values and the probes.
 async fn fill(cluster: &Cluster, mebibytes: u32) -> (usize, Probes) {
     let (raw, count) = (client(&cluster.pd).await, ((mebibytes as usize) << 20) / VALUE_BYTES);
     for first in (0..count).step_by(BATCH) {
-        let pairs = (first..count.min(first + BATCH)).map(|number| (key(number), vec![b'v'; VALUE_BYTES]));
+        let pairs = (first..count.min(first + BATCH)).map(|number| (key(number), value(number)));
         raw.batch_put(pairs).await.expect("a put");
     }
     (count, Probes::start(&cluster.pd, (0..PROBES).map(|number| probe(number, count))).await)
@@ -62,6 +68,9 @@ pub(crate) fn unreplicated(mebibytes: u32) {
         });
         tokio::time::sleep(PAUSE).await;
         println!("migrated {} MiB to another core in {:.1?}", mebibytes / 2, started.elapsed());
+        for kind in ["linked", "written"] {
+            println!("bytes {kind}: {}", cluster.metric(0, &format!("basalt_shard_move_{kind}_bytes_total")));
+        }
         println!("write outage per key: {}", quantiles(&probes.take_longest_gaps()));
         println!("client errors: {:?}", probes.errors());
         probes.finish().await;

@@ -102,6 +102,8 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.backup.default_bytes_per_second = pick(prng, [0, 20_000]);
     shard.pessimistic.in_memory = prng.one_in(2);
     shard.keys_on_core_max = pick(prng, [1, 2, 1024]);
+    shard.log_writes_per_second = pick(prng, [0, 0, 300]);
+    shard.slow_log_write = Duration::from_millis(pick(prng, [0, 10]));
     shard.raft_connections = pick(prng, [0, 1]);
     shard.log_latency_window = Duration::from_millis(pick(prng, [100, 1000]));
 }

@@ -1,0 +1,170 @@
+//! Scenarios for nodes with many cores, and for the disk that those share. Limits are in virtual time.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use executor::{LogFile, LogSync};
+use shard::stored_peers;
+
+use super::cluster::{Cluster, RECOVERY_LIMIT};
+use super::hibernation_scenarios::SETTLE;
+use super::invariants::NodeView;
+use super::pd_group::PD_ENDPOINTS;
+use super::workload::count;
+use crate::client::{CallResult, Client};
+
+/// A region splits above four keys.
+const KEYS_PER_CORE: usize = 4;
+
+fn key(number: usize) -> Bytes {
+    format!("key-{number:05}").into()
+}
+
+impl Cluster {
+    /// Starts nodes of `cores` cores, each of which gets a region. Returns the keys.
+    fn start_with_cores(&mut self, cores: usize) -> Vec<Bytes> {
+        for config in self.nodes.iter_mut().map(|node| &mut node.config) {
+            (config.cores, config.balance.interval, config.log.segment_bytes) = (cores, Duration::ZERO, 1 << 20);
+            (config.shard.region_max_bytes, config.shard.region_split_bytes) = (56, 28);
+            (config.shard.split_check_diff_bytes, config.shard.load_split.load_share_min) = (10, 1.0);
+            config.log.replay_cap_bytes = 64 << 20;
+        }
+        let (client, keys) = (self.start_scenario(), Vec::from_iter((0..KEYS_PER_CORE * cores).map(key)));
+        keys.iter().for_each(|key| self.must_put(&client, key.clone(), RECOVERY_LIMIT));
+        self.wait_for_shards(cores);
+        self.run_for(SETTLE);
+        keys
+    }
+
+    /// Waits until the first node has `count` shards, each with a region.
+    fn wait_for_shards(&self, count: usize) {
+        let is_spread = |view: &NodeView| {
+            let has_peer = |engine| stored_peers(engine, view.store).is_ok_and(|peers| !peers.is_empty());
+            view.engines.len() == count && view.engines.iter().all(has_peer)
+        };
+        self.run_until_ok(RECOVERY_LIMIT, |views| {
+            is_spread(&views[0]).then_some(()).ok_or(format!("not {count} shards in use"))
+        });
+    }
+
+    /// Writes each key again and again, and gives up an attempt after `patience`. Returns the latencies as they arise.
+    fn keep_writing(&self, keys: &[Bytes], pause: Duration, patience: Duration) -> Rc<RefCell<Vec<Duration>>> {
+        let (client, latencies) = (Rc::new(Client::new(PD_ENDPOINTS)), Rc::<RefCell<Vec<_>>>::default());
+        client.timeout.set(patience);
+        for key in keys {
+            let (client, latencies, key) = (client.clone(), latencies.clone(), key.clone());
+            self.sim.spawn_on(self.client, async move {
+                loop {
+                    let started = executor::now();
+                    while client.put(&key, &"value".into()).await.result != CallResult::Done(()) {}
+                    latencies.borrow_mut().push(executor::now().since(started));
+                    executor::sleep(pause).await;
+                }
+            });
+        }
+        self.run_for(Duration::from_millis(500));
+        latencies.take();
+        latencies
+    }
+
+    /// 16 shards write to a disk of 3,000 operations per second, beside two readers. Returns the reads per second.
+    ///
+    /// # Panics
+    /// If a log stalls.
+    pub fn read_beside_many_logs(mut self, log_writes_per_second: u64) -> u64 {
+        const SECONDS: u64 = 4;
+        self.nodes[0].config.shard.log_writes_per_second = log_writes_per_second;
+        let (keys, reads) = (self.start_with_cores(16), Rc::new(Cell::new(0)));
+        self.sim.disk(self.nodes[0].sim).limit_operations(3000);
+        for (name, reads) in [("/a", reads.clone()), ("/b", reads.clone())] {
+            self.sim.spawn_on(self.nodes[0].sim, async move {
+                let file = LogFile::create(name, 4096, LogSync::Fdatasync).await.expect("a new file");
+                while file.read_at(0, 4096).await.is_ok() {
+                    count(&reads);
+                }
+            });
+        }
+        let latencies = self.keep_writing(&keys, Duration::ZERO, RECOVERY_LIMIT);
+        reads.set(0);
+        self.run_for(Duration::from_secs(SECONDS));
+        let (reads, puts) = (reads.get() / SECONDS, latencies.take().len() as u64 / SECONDS);
+        println!("per second: {reads} reads, {puts} puts");
+        assert_eq!(self.shard_metric("log_stalls_total"), 0, "seed {}", self.seed);
+        reads
+    }
+
+    /// Each log write of the leader takes 140 ms, until the power fails. Returns the median latency of puts.
+    ///
+    /// # Panics
+    /// If the replicas do not converge after the restart.
+    pub fn write_through_slow_leader(mut self, has_old_store: bool) -> Duration {
+        self.nodes[0].config.shard.poses_as_old_release = has_old_store;
+        let client = self.start_hibernating();
+        let leader = self.must_get_leader();
+        let node = self.nodes[leader.node].sim;
+        self.sim.disk(node).slow(Duration::from_millis(70));
+        let put = |number| {
+            let started = self.sim.now();
+            self.must_put(&client, key(number), RECOVERY_LIMIT);
+            self.sim.now().since(started)
+        };
+        let mut latencies = Vec::from_iter((0..9).map(put));
+        self.nodes[leader.node].engines.current().iter().for_each(|engine| engine.flush().expect("flushes"));
+        self.sim.disk(node).slow(Duration::ZERO);
+        for later in ["second", "third"] {
+            self.sim.kill(node);
+            self.restart_node(leader.node);
+            self.must_put(&client, later, RECOVERY_LIMIT);
+            self.run_until_ok(SETTLE, super::invariants::compare);
+        }
+        latencies.sort_unstable();
+        latencies[latencies.len() / 2]
+    }
+
+    /// A node goes from 16 cores to 4 and then to 6, and crashes on the way.
+    ///
+    /// # Panics
+    /// If it keeps a surplus shard or loses a key.
+    pub fn change_number_of_cores(mut self) {
+        let keys = self.start_with_cores(16);
+        for cores in [4, 6] {
+            self.nodes[0].config.cores = cores;
+            for _ in 0..5 {
+                self.kill(0);
+                self.restart_node(0);
+                self.wait_ms(50, 700);
+            }
+            self.wait_for_shards(cores);
+            self.run_for(SETTLE);
+            let surplus = server::shard_dir(&self.nodes[0].config.data_dir, base::ShardId(cores as u32));
+            let files = self.sim.disk(self.nodes[0].sim).files();
+            assert!(!files.iter().any(|(path, _)| path.starts_with(&surplus)), "seed {}: {files:?}", self.seed);
+            let scanned = self.block_on(RECOVERY_LIMIT, async { Client::new(PD_ENDPOINTS).scan_all(&key(0)).await });
+            assert_eq!(scanned, CallResult::Done(keys.iter().map(|key| (key.clone(), "value".into())).collect()));
+        }
+    }
+
+    /// One of a node's four cores hangs. Returns the time until other nodes lead its regions.
+    ///
+    /// # Panics
+    /// If they do not.
+    pub fn hang_one_core(mut self, core: usize, is_loaded: bool) -> Duration {
+        let keys = self.start_with_cores(4);
+        let peers = stored_peers(&self.views()[0].engines[core], self.views()[0].store).expect("an open engine");
+        let starts = Vec::from_iter(peers.into_iter().map(|peer| peer.region.start_key));
+        starts.iter().for_each(|start| self.ensure_leader_on(start, 0));
+        self.run_for(SETTLE);
+        if is_loaded {
+            self.keep_writing(&keys, Duration::from_millis(50), Duration::from_millis(200));
+        }
+        let (leaders, hung) = (Vec::from_iter(starts.iter().filter_map(|start| self.leader_of(start))), self.sim.now());
+        assert!(leaders.iter().any(|leader| leader.node == 0), "seed {}", self.seed);
+        self.sim.hang_core(self.nodes[0].sim, core, RECOVERY_LIMIT);
+        for leader in leaders.iter().filter(|leader| leader.node == 0) {
+            assert!(self.wait_for_new_leader(leader, SETTLE), "seed {}", self.seed);
+        }
+        self.sim.now().since(hung)
+    }
+}

@@ -1,0 +1,36 @@
+//! Nodes with many cores, and the disk that those share.
+
+use std::time::Duration;
+
+use basalt_tests::sim::{Cluster, Focus, Plan};
+
+fn cluster(seed: u64, nodes: usize) -> Cluster {
+    Cluster::new(seed, Plan { nodes, focus: Focus::FaultFree, ..Plan::default() })
+}
+
+#[test]
+fn sixteen_logs_leave_a_third_of_a_small_disk_to_reads() {
+    let [automatic, unlimited] = [0, u64::MAX].map(|limit| cluster(1, 1).read_beside_many_logs(limit));
+    assert!(automatic >= 1000 && unlimited < 1000, "{automatic} and {unlimited} reads per second");
+}
+
+#[test]
+fn a_leader_with_a_slow_disk_commits_by_its_followers_once_all_stores_are_upgraded() {
+    for seed in 0..3 {
+        let [upgraded, mixed] = [false, true].map(|has_old| cluster(seed, 3).write_through_slow_leader(has_old));
+        println!("{upgraded:?}, and {mixed:?} beside an old store");
+        assert!(upgraded < Duration::from_millis(10) && mixed >= Duration::from_millis(140));
+    }
+}
+
+#[test]
+fn shards_follow_the_number_of_cores() {
+    (0..4).for_each(|seed| cluster(seed, if seed == 0 { 3 } else { 1 }).change_number_of_cores());
+}
+
+#[test]
+fn the_regions_of_a_hung_core_fail_over_within_a_second() {
+    let times = Vec::from_iter((0..16).map(|seed| cluster(seed, 3).hang_one_core(seed as usize % 4, seed < 8)));
+    println!("{times:?}");
+    assert!(times.iter().all(|time| time.as_secs() == 0));
+}
