@@ -197,7 +197,7 @@ const MIB: u64 = 1 << 20;
 const LARGE: Machine = Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
 
 pub(super) fn sized(config: &Config) -> Sizing {
-    Sizing::new(config, &LARGE, 0, 0).expect("fits the machine")
+    Sizing::new(config, &LARGE, 16, 0).expect("fits the machine")
 }
 
 fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing> {
@@ -312,7 +312,7 @@ fn settings_that_do_not_fit_are_reported_with_figures() {
         assert!(warnings.iter().any(|warning| warning.contains(expected)), "{text}: {warnings:?}");
     }
     let few_files = Machine { open_files: 256, ..LARGE };
-    assert_rejected(size_for("", few_files, 0), "need 800 open files, but the limit is 256");
+    assert_rejected(size_for("", few_files, 16), "need 800 open files, but the limit is 256");
     assert_rejected(size_for("", LARGE, 10_000), "--cores");
 }
 

@@ -44,7 +44,9 @@ def test_a_drained_shard_hands_over_its_ssts_without_their_deleted_keys(start, f
     with start("drain", cores=1, **options) as cluster:
         [first] = (folder / "drain").glob("*/*/shard-000")
         wait_for("the removal", lambda: not first.with_name("shard-001").exists())
-        linked, written = (cluster.stores[0].metric(f"basalt_shard_move_{kind}_bytes_total") for kind in ("linked", "written"))
+        linked, written = (
+            cluster.stores[0].metric(f"basalt_shard_move_{kind}_bytes_total") for kind in ("linked", "written")
+        )
         assert linked > 3 * MIB
         assert written < 100
     with start("drain", cores=2, **options) as cluster:

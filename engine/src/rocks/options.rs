@@ -120,11 +120,18 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     Ok(db)
 }
 
+/// Warnings that are normal when SSTs are linked. The caller of a failed ingest reports its error anyway.
+const LINK_WARNINGS: [&str; 4] =
+    ["Failed to assign levels", "File ingestion handle destroyed", "Tail prefetch size", "opened without unique ID"];
+
 /// Forwards RocksDB's warnings and errors to the node's log.
 fn log(level: LogLevel, message: &str) {
     let message = message.trim_end();
     match level {
         LogLevel::Error | LogLevel::Fatal => tracing::error!(target: "rocksdb", "{message}"),
+        LogLevel::Warn if LINK_WARNINGS.iter().any(|text| message.contains(text)) => {
+            tracing::debug!(target: "rocksdb", "{message}")
+        }
         LogLevel::Warn => tracing::warn!(target: "rocksdb", "{message}"),
         LogLevel::Debug | LogLevel::Info | LogLevel::Header => tracing::trace!(target: "rocksdb", "{message}"),
     }
@@ -159,7 +166,10 @@ fn cf_options(
     // them, for as long as about one lookup in twenty finds a block. Otherwise a small, often overwritten data set
     // fills the whole cache with unreachable blocks. `memtable_max_range_deletions` flushes a memtable that has many
     // range tombstones: the first read after each new one fragments them all again, which is quadratic if they overlap.
-    let extra_options = "uncache_aggressiveness=300;memtable_max_range_deletions=64";
+    // `bottommost_file_compaction_delay`: RocksDB would rewrite an SST to clear its sequence numbers as soon as a
+    // migration or a snapshot has added it, while the node is busy with the next one.
+    let extra_options =
+        "uncache_aggressiveness=300;memtable_max_range_deletions=64;bottommost_file_compaction_delay=600";
     let mut cf_opts = Options::default().get_options_from_string(extra_options)?;
     cf_opts.set_block_based_table_factory(&table_options(cf, options, &cache.cache));
     memtable::install(&mut cf_opts);

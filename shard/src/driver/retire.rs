@@ -4,6 +4,7 @@
 //! log of every shard.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use base::ShardId;
 use executor::Class;
@@ -14,6 +15,8 @@ use crate::state::LifecycleInput;
 use crate::types::{InjectedBug, RegionError, Tombstones, busy};
 
 const TOMBSTONES_PER_WRITE: usize = 512;
+/// How long tasks may take to notice that the shard is closed.
+const RELEASE_WAIT: Duration = Duration::from_secs(3);
 
 /// Closes shard `id` for good, after which its files may be deleted. Call it on core 0, once no peer can arrive there.
 ///
@@ -38,7 +41,13 @@ pub async fn retire_shard(host: &CoreHost, id: ShardId) -> Result<(), RegionErro
         let Some(shard) = host.remove_shard(id) else { return };
         close(&shard).await;
         host.node.resources.liveness.retire_shard(id);
+        // RocksDB logs errors if its directory is gone before its last handle.
+        let deadline = executor::now() + RELEASE_WAIT;
+        while Rc::strong_count(&shard) > 1 && executor::now() < deadline {
+            executor::sleep(shard.ctx.config.tick).await;
+        }
         let engine = shard.ctx.engine.clone();
+        drop(shard);
         // The engine holds nothing that is still needed.
         let _ = executor::blocking(Class::Background, move || engine.close()).await;
     };

@@ -26,7 +26,8 @@ pub(super) async fn publish_bounds(shard: &Shard) {
 /// The regions that have written to the memtables.
 ///
 /// A flush writes one SST, whatever the bounds. While one region has the memtables to itself, as in a bulk load, they
-/// are flushed shortly before and after it passes the split size. With ascending keys, its split then cuts a small SST.
+/// are flushed shortly before it reaches the split size. With ascending keys, little of the part that a split leaves
+/// behind is then in a shared SST.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Writers {
     #[default]
@@ -54,10 +55,8 @@ impl Writers {
 
     pub(super) fn is_flush_due(self, shard: &Shard) -> bool {
         let (Writers::One { region, bytes }, split) = (self, shard.ctx.config.region_split_bytes) else { return false };
-        let has_passed = |mark| bytes < mark && mark <= size_of(shard, region);
-        executor::cores() > 1
-            && split >= REGION_BYTES_MIN
-            && [split - split / 12, split + split / 32].into_iter().any(has_passed)
+        let mark = split - split / 12;
+        executor::cores() > 1 && split >= REGION_BYTES_MIN && bytes < mark && mark <= size_of(shard, region)
     }
 }
 

@@ -16,7 +16,7 @@ use base::{CoreId, RegionId, ShardId};
 use pd_moves::PdMoves;
 pub use policy::{BalancePolicy, MigrationPlan, RegionLoad};
 use proto::{corepb, metapb};
-use shard::{DiskUsage, MigrationTicket};
+use shard::{DiskUsage, MigrationError, MigrationTicket, RegionError};
 pub(crate) use watch::watch_load;
 
 use super::regions::migrate;
@@ -172,7 +172,10 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
                 balancer.moves_total[cause as usize].update(|total| total + 1);
                 balancer.policy.borrow_mut().record_migration(executor::now(), ticket.region);
             }
-            Err(error) if cause == Cause::Drain => {
+            // Right after a start, no peer knows its leader.
+            Err(error)
+                if cause == Cause::Drain && !matches!(error, MigrationError::Region(RegionError::NotLeader { .. })) =>
+            {
                 tracing::info!(region = %ticket.region, shard = %ticket.source, %error, "a region cannot leave its draining shard yet");
                 balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, DRAIN_RETRY_DELAY);
                 executor::sleep(FAILURE_BACKOFF).await;

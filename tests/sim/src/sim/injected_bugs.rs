@@ -94,14 +94,14 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
     match bug {
         InjectedBug::NoVoteDelayAfterRestart => Some(Fault::RestartDuringPartition),
         InjectedBug::VoteBeforePersist => Some(Fault::LoseVote),
-        InjectedBug::LeaseTooLong | InjectedBug::LeaseRenewedWithoutQuorum => Some(Fault::IsolateLeader),
+        InjectedBug::PromisesWithoutQuorum | InjectedBug::LeaseTooLong | InjectedBug::LeaseRenewedWithoutQuorum => {
+            Some(Fault::IsolateLeader)
+        }
         InjectedBug::WithdrawalNotSent | InjectedBug::WithdrawalIgnoresLease => Some(Fault::MutedLeader),
         InjectedBug::CasSkipsTermCheck => Some(Fault::TransferAndBack),
         InjectedBug::UnloggedApplyNotMarked => Some(Fault::KillSlowLeader),
         InjectedBug::RemovedShardLosesTombstones => Some(Fault::Kill),
-        InjectedBug::LeaseStartsAtResponse
-        | InjectedBug::PromiseStartsAtResponse
-        | InjectedBug::PromisesWithoutQuorum => Some(Fault::DelayedResponses),
+        InjectedBug::LeaseStartsAtResponse | InjectedBug::PromiseStartsAtResponse => Some(Fault::DelayedResponses),
         InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),
         InjectedBug::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,

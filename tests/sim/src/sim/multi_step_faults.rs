@@ -94,7 +94,7 @@ impl Cluster {
         self.sim.heal_all();
     }
 
-    /// Isolates the leader until shortly after another peer is elected.
+    /// Isolates the leader until shortly after another peer is elected. It may keep one of four followers.
     pub(super) fn isolate_leader(&mut self) {
         self.quiesce();
         let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
@@ -104,6 +104,10 @@ impl Cluster {
         self.try_leader_read(leader.node);
         self.blocked.set(Blocked::Writes);
         self.isolate(leader.node);
+        if self.replicas > 3 && self.prng.one_in(2) {
+            let follower = self.other_node(leader.node);
+            self.sim.heal(self.nodes[leader.node].sim, follower);
+        }
         self.wait_for_new_leader(&leader, self.election_timeout() * 4);
         self.blocked.set(Blocked::Nothing);
         self.wait_election_percent(20, 150);
