@@ -9,6 +9,7 @@ use futures_channel::oneshot;
 
 use crate::admin::split_check::scan_region;
 use crate::peer::{Measured, PeerMeta, PeerState, Phase};
+use crate::raft::sst_bounds::aligns_splits;
 use crate::state::{Background, Purpose, RangePlan, Shard, StatsInput};
 use crate::types::{ShardEvent, TaskError, add};
 
@@ -50,8 +51,13 @@ fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState, reply: oneshot::Send
     let (shard, config, before) = (shard.clone(), shard.ctx.config.clone(), Box::new(peer.meta.clone()));
     let (snapshot, ttl, region) = (plan.snapshot(&shard), shard.ctx.engine.ttl(), before.region.clone());
     executor::spawn_local(Class::Background, async move {
-        let scanned = snapshot.read(move |snapshot| scan_region(snapshot, &region, &config, ttl.as_ref())).await;
-        let result = scanned.unwrap_or(Err(TaskError::Refused("the range has changed during the scan")));
+        let needs_files = aligns_splits(&config) && before.approximate_bytes >= config.region_max_bytes;
+        let engine = needs_files.then(|| shard.ctx.engine.clone());
+        let scanned = snapshot.read(move |snapshot| {
+            let files = engine.and_then(|engine| engine.sst_files().ok()).unwrap_or_default();
+            scan_region(snapshot, &region, &config, ttl.as_ref(), &files)
+        });
+        let result = scanned.await.unwrap_or(Err(TaskError::Refused("the range has changed during the scan")));
         shard.inbox.push(StatsInput::Measured { plan, before, result, reply });
     });
 }

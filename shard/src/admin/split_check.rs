@@ -1,8 +1,8 @@
 //! Scans a region to find its size and its split keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use engine::{EngineSnapshot, Tier, TtlFilter, data_range};
+use engine::{EngineSnapshot, SstFile, Tier, TtlFilter, data_range};
 use mvcc::Cf;
 use proto::metapb;
 
@@ -24,16 +24,18 @@ struct CfSize {
 ///
 /// Split keys come from the largest CF, one per `region_split_bytes`. With too many write records they come from the
 /// write CF, one per `region_split_bytes` or `region_split_keys`, whichever is reached first. There are at most
-/// `batch_split_limit`. If the last part would have less than half of that size, it joins the previous part.
+/// `batch_split_limit`. If the last part would have less than half of that size, it joins the previous part. A part
+/// ends up to an eighth early where one of `files` does, so that it shares no SST with the next.
 pub(crate) fn scan_region(
     snapshot: &EngineSnapshot,
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
+    files: &[SstFile],
 ) -> Result<Measured, TaskError> {
-    let default = measure_cf(snapshot, Cf::Default, region, config, ttl)?;
-    let lock = measure_cf(snapshot, Cf::Lock, region, config, None)?;
-    let write = measure_cf(snapshot, Cf::Write, region, config, None)?;
+    let default = measure_cf(snapshot, Cf::Default, region, config, ttl, files)?;
+    let lock = measure_cf(snapshot, Cf::Lock, region, config, None, files)?;
+    let write = measure_cf(snapshot, Cf::Write, region, config, None, files)?;
     let bytes = default.bytes + lock.bytes + write.bytes;
     let mut expired = 0;
     let mut total = Measured {
@@ -163,12 +165,15 @@ fn measure_cf(
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
+    files: &[SstFile],
 ) -> Result<CfSize, TaskError> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
     let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
     let mut cf_size = CfSize::default();
     let split_keys = if cf == Cf::Write { config.region_split_keys } else { u64::MAX };
     let (mut part_bytes, mut part_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
+    let file_ends: BTreeSet<&[u8]> = files.iter().filter(|file| file.cf == cf).map(|file| &file.last[..]).collect();
+    let mut ends_early = false;
     let mut at = iter.seek(&lower)?;
     while let Some((key, value)) = at {
         let size = (key.len() - 1 + value.len()) as u64;
@@ -181,7 +186,7 @@ fn measure_cf(
                 let step = 1 << (expiry - now).ilog2().saturating_sub(3);
                 *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
             }
-            if part_bytes >= config.region_split_bytes || part_keys >= split_keys {
+            if ends_early || part_bytes >= config.region_split_bytes || part_keys >= split_keys {
                 cf_size.split_keys.push(key[1..].to_vec());
                 (part_bytes, part_keys) = (0, 0);
             }
@@ -189,6 +194,7 @@ fn measure_cf(
             cf_size.keys += 1;
             part_bytes += size;
             part_keys += 1;
+            ends_early = part_bytes >= config.region_split_bytes / 8 * 7 && file_ends.contains(key);
         }
         at = iter.next()?;
     }
@@ -232,5 +238,28 @@ mod tests {
         let region = metapb::Region { start_key: "b".into(), end_key: "f".into(), ..Default::default() };
         let keys = ["f", "d", "b", "a", "d", "c"].map(|key| key.as_bytes().to_vec()).to_vec();
         assert_eq!(split_keys_inside(&region, keys), [b"c".to_vec(), b"d".to_vec()]);
+    }
+
+    #[test]
+    fn a_part_ends_with_an_sst_shortly_before_the_split_size() {
+        let engine = engine::Engine::from(
+            engine::sim::SimEngine::open(&Default::default(), 1, Default::default()).expect("opens"),
+        );
+        let mut batch = engine.batch();
+        (1..=120).for_each(|number| batch.put(Cf::Default, &[b'z', number], &[0; 9]));
+        engine.write(batch, engine::WriteMode::Blocking).expect("writes");
+        let config = ShardConfig { region_split_bytes: 800, region_max_bytes: 1200, ..ShardConfig::default() };
+        for (last, split) in [(69, 81), (70, 71), (90, 81)] {
+            let file = SstFile {
+                number: 1,
+                cf: Cf::Default,
+                first: vec![b'z'],
+                last: vec![b'z', last],
+                bytes: 0,
+                checksum: None,
+            };
+            let measured = scan_region(&engine.snapshot(), &Default::default(), &config, None, &[file]).expect("scans");
+            assert_eq!(measured.split_keys, [[split]]);
+        }
     }
 }

@@ -8,7 +8,7 @@ pub(crate) mod hibernation;
 pub(crate) mod log_stall;
 pub(crate) mod log_writer;
 mod prefault;
-mod sst_bounds;
+pub(crate) mod sst_bounds;
 pub(crate) mod step;
 pub(crate) mod transfer_leader;
 

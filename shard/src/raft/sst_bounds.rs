@@ -6,10 +6,15 @@ use base::RegionId;
 use engine::data_range;
 
 use crate::state::Shard;
-use crate::types::CommittedEntries;
+use crate::types::{CommittedEntries, ShardConfig};
 
 /// A smaller region shares its SSTs with its neighbours.
 const REGION_BYTES_MIN: u64 = 8 << 20;
+
+/// Returns whether splits should fall between SSTs, because their parts are large and may migrate.
+pub(crate) fn aligns_splits(config: &ShardConfig) -> bool {
+    executor::cores() > 1 && config.region_split_bytes >= REGION_BYTES_MIN
+}
 
 /// Tells the engine where compactions should end their SSTs.
 pub(super) async fn publish_bounds(shard: &Shard) {
@@ -26,13 +31,12 @@ pub(super) async fn publish_bounds(shard: &Shard) {
 /// The regions that have written to the memtables.
 ///
 /// A flush writes one SST, whatever the bounds. While one region has the memtables to itself, as in a bulk load, they
-/// are flushed shortly before it reaches the split size. With ascending keys, little of the part that a split leaves
-/// behind is then in a shared SST.
+/// are flushed shortly before it reaches the split size. With ascending keys, its split falls at the end of that SST.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Writers {
     #[default]
     None,
-    /// `bytes` is the region's size before its first write.
+    /// `bytes` is the region's least size before a write. A split lowers it.
     One {
         region: RegionId,
         bytes: u64,
@@ -47,7 +51,9 @@ impl Writers {
         {
             *self = match *self {
                 Writers::None => Writers::One { region: *next, bytes: size_of(shard, *next) },
-                Writers::One { region, .. } if region == *next => continue,
+                Writers::One { region, bytes } if region == *next => {
+                    Writers::One { region, bytes: bytes.min(size_of(shard, region)) }
+                }
                 _ => Writers::Several,
             };
         }
@@ -56,7 +62,7 @@ impl Writers {
     pub(super) fn is_flush_due(self, shard: &Shard) -> bool {
         let (Writers::One { region, bytes }, split) = (self, shard.ctx.config.region_split_bytes) else { return false };
         let mark = split - split / 12;
-        executor::cores() > 1 && split >= REGION_BYTES_MIN && bytes < mark && mark <= size_of(shard, region)
+        aligns_splits(&shard.ctx.config) && bytes < mark && mark <= size_of(shard, region)
     }
 }
 
