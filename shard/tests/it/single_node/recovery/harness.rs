@@ -476,8 +476,10 @@ pub(crate) fn context(region: &proto::metapb::Region) -> kvrpcpb::Context {
 }
 
 fn handle_migration(host: &Rc<CoreHost>, control: Control) {
-    if let Control::Migration(message) = control {
-        migration::handle(host, message);
+    match control {
+        Control::Migration(message) => migration::handle(host, message),
+        Control::Call(call) => call(host),
+        _ => {}
     }
 }
 
