@@ -31,12 +31,12 @@ pub async fn retire_shard(host: &CoreHost, id: ShardId) -> Result<(), RegionErro
     };
     let listed = host.run_on(host.core_of(id), list).await.flatten();
     let mut tombstones = listed.ok_or_else(|| busy("the shard is not empty"))?.into_iter();
-    let heir = host.shard(ShardId(0)).ok_or(RegionError::Closing)?;
-    while tombstones.len() > 0 && !heir.ctx.config.is_injected(InjectedBug::RemovedShardLosesTombstones) {
+    let target = host.shard(ShardId(0)).ok_or(RegionError::Closing)?;
+    while tombstones.len() > 0 && !target.ctx.config.is_injected(InjectedBug::RemovedShardLosesTombstones) {
         let tombstones: Tombstones = tombstones.by_ref().take(TOMBSTONES_PER_WRITE).collect();
-        heir.call(|reply| LifecycleInput::AdoptTombstones { tombstones, reply }).await??;
+        target.call(|reply| LifecycleInput::AdoptTombstones { tombstones, reply }).await??;
     }
-    heir.flush().await?;
+    target.flush().await?;
     let stop = async move |host: Rc<CoreHost>| {
         let Some(shard) = host.remove_shard(id) else { return };
         close(&shard).await;

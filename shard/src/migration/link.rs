@@ -17,7 +17,7 @@ use crate::state::{EngineRange, Shard};
 use crate::types::{MigrationError, add};
 
 /// How long a link waits for compactions that may be in its way.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WAIT_MAX: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// It stops waiting at this size of the delta, which must not overflow.
 const WAITING_DELTA_BYTES: usize = 2 << 20;
@@ -45,7 +45,7 @@ pub(super) async fn link(
     if bytes < source.ctx.config.precopy_bytes || source.repairs.overlaps(range) {
         return Ok(None);
     }
-    let (shard, deadline) = (ticket.target, executor::now() + PATIENCE);
+    let (shard, deadline) = (ticket.target, executor::now() + WAIT_MAX);
     // A frozen peer has no delta.
     let may_wait =
         |peer: &PeerState| peer.migration.delta.as_ref().is_some_and(|delta| delta.data_bytes() < WAITING_DELTA_BYTES);

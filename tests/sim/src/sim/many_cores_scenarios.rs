@@ -49,10 +49,10 @@ impl Cluster {
         });
     }
 
-    /// Writes each key again and again, and gives up an attempt after `patience`. Returns the latencies as they arise.
-    fn keep_writing(&self, keys: &[Bytes], pause: Duration, patience: Duration) -> Rc<RefCell<Vec<Duration>>> {
+    /// Writes each key again and again, and gives up an attempt after `timeout`. Returns the latencies as they arise.
+    fn keep_writing(&self, keys: &[Bytes], pause: Duration, timeout: Duration) -> Rc<RefCell<Vec<Duration>>> {
         let (client, latencies) = (Rc::new(Client::new(PD_ENDPOINTS)), Rc::<RefCell<Vec<_>>>::default());
-        client.timeout.set(patience);
+        client.timeout.set(timeout);
         for key in keys {
             let (client, latencies, key) = (client.clone(), latencies.clone(), key.clone());
             self.sim.spawn_on(self.client, async move {
