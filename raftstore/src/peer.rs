@@ -33,6 +33,10 @@ use raft::RawNode;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+/// A voter that heard the lost leader later than the candidate ignores its first request, so the candidate sends one in
+/// this many ticks in a row.
+const PRE_VOTE_TICKS: u8 = 3;
+
 /// One replica of a region.
 ///
 /// Pass it any number of inputs, then call [`Peer::poll_effect`] until it returns `None`. Effects are batched, so a
@@ -51,8 +55,8 @@ pub struct Peer {
     delayed_ticks: u32,
     /// The peer is being removed: it votes and acknowledges appends, but never campaigns.
     is_retired: bool,
-    /// The last tick has made this peer give up on its leader.
-    has_just_timed_out: bool,
+    /// The ticks left, including the current one, in which this peer requests pre-votes after giving up on its leader.
+    pre_vote_ticks: u8,
     effects: VecDeque<Effect>,
     role: Role,
     proposals: Proposals,
@@ -94,7 +98,7 @@ impl Peer {
             distance_ticks: 0,
             delayed_ticks: 0,
             is_retired: false,
-            has_just_timed_out: false,
+            pre_vote_ticks: 0,
             effects: VecDeque::new(),
             role,
             proposals: Proposals::default(),
@@ -162,7 +166,7 @@ impl Peer {
 
     fn tick(&mut self) {
         self.no_vote_ticks = self.no_vote_ticks.saturating_sub(1);
-        self.has_just_timed_out = false;
+        self.pre_vote_ticks = self.pre_vote_ticks.saturating_sub(1);
         if !self.may_campaign() {
             return;
         }
@@ -177,7 +181,13 @@ impl Peer {
         self.node.raft.set_randomized_election_timeout(timeout);
         let had_leader = self.leader().is_some();
         self.node.tick();
-        self.has_just_timed_out = had_leader && self.leader().is_none();
+        if self.node.raft.state != raft::StateRole::PreCandidate {
+            self.pre_vote_ticks = 0;
+        } else if had_leader {
+            self.pre_vote_ticks = PRE_VOTE_TICKS;
+        } else if self.pre_vote_ticks > 0 {
+            self.campaign();
+        }
     }
 
     /// Returns whether this peer goes first, although the sender of a pre-vote request has timed out with it. Followers
@@ -185,10 +195,22 @@ impl Peer {
     fn wins_tie(&self, request: &Message) -> bool {
         let raft = &self.node.raft;
         let own = (raft.term + 1, raft.raft_log.last_term(), raft.raft_log.last_index());
-        self.has_just_timed_out
+        self.pre_vote_ticks > 0
             && raft.state == raft::StateRole::PreCandidate
             && own == (request.term, request.log_term, request.index)
             && self.peer.id < request.from
+    }
+
+    /// Returns whether the sender of a pre-vote request cannot win without this follower, whose log is longer and which
+    /// has also lost the leader. The follower then need not wait for its own timeout.
+    fn must_replace_candidate(&self, request: &Message) -> bool {
+        let raft = &self.node.raft;
+        raft.state == raft::StateRole::Follower
+            && ![raft::INVALID_ID, request.from].contains(&raft.leader_id)
+            && raft.election_elapsed >= self.config.election_ticks as usize
+            && request.term == raft.term + 1
+            && !raft.raft_log.is_up_to_date(request.index, request.log_term)
+            && raft.prs().conf().voters().ids().len() == 3
     }
 
     /// Returns the election timeout, in ticks.
@@ -236,6 +258,7 @@ impl Peer {
                 return;
             }
             MessageType::MsgRequestPreVote if self.wins_tie(&message) => return,
+            MessageType::MsgRequestPreVote if self.must_replace_candidate(&message) => self.campaign(),
             // Follower reads count towards `reads_max`. The follower retries.
             MessageType::MsgReadIndex
                 if self.is_leader() && self.node.raft.pending_read_count() >= self.config.reads_max =>

@@ -28,24 +28,18 @@ fn shards_follow_the_number_of_cores() {
     (0..4).for_each(|seed| cluster(seed, if seed == 0 { 3 } else { 1 }).change_number_of_cores());
 }
 
-fn assert_failover(seeds: std::ops::Range<u64>, is_loaded: bool, limit: Duration) {
+fn assert_failover(seeds: std::ops::Range<u64>, is_loaded: bool) {
     let times = Vec::from_iter(seeds.map(|seed| cluster(seed, 3).hang_one_core(seed as usize % 4, is_loaded)));
-    assert!(times.iter().all(|time| *time < limit), "{times:?}");
+    println!("{times:?}");
+    assert!(times.iter().all(|time| *time < Duration::from_secs(1)), "{times:?}");
 }
 
 #[test]
 fn the_idle_regions_of_a_hung_core_fail_over_within_a_second() {
-    assert_failover(8..16, false, Duration::from_secs(1));
+    assert_failover(8..16, false);
 }
 
 #[test]
-#[ignore = "fails: a fail-over can take 1.05 s"]
 fn the_busy_regions_of_a_hung_core_fail_over_within_a_second() {
-    assert_failover(0..8, true, Duration::from_secs(1));
-}
-
-/// A split vote would cost a second election timeout.
-#[test]
-fn the_followers_of_a_hung_core_do_not_split_their_votes() {
-    assert_failover(0..8, true, 2 * shard::ShardConfig::default().election_timeout());
+    assert_failover(0..8, true);
 }
