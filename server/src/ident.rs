@@ -201,4 +201,10 @@ mod tests {
         assert_eq!(older, ident(0));
         assert!(!older.is_stale(&registered(100)));
     }
+
+    #[test]
+    fn stored_removal_of_a_shard_is_read() {
+        let text = r#"{"format":1,"cluster_id":7,"store_id":1,"api":"V1","shards":2,"removing":true,"starts":3}"#;
+        assert_eq!(serde_json::from_str::<NodeIdent>(text).expect("valid"), NodeIdent { removing: true, ..ident(0) });
+    }
 }

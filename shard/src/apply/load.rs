@@ -87,3 +87,19 @@ fn load_meta(
     }
     Ok(meta)
 }
+
+#[cfg(test)]
+mod tests {
+    use engine::sim::SimEngine;
+
+    use super::*;
+
+    #[test]
+    fn stored_mark_of_an_engine_ahead_of_its_log_is_read() {
+        let engine = Engine::Sim(SimEngine::open(&Default::default(), 1, Default::default()).expect("opens"));
+        let mut batch = engine.batch();
+        batch.put(Cf::Raft, b"\x01\x06", b"\x08\xac\x02");
+        engine.write(batch, engine::WriteMode::Blocking).expect("written");
+        assert_eq!(load(&engine, StoreId(1)).expect("loads").ahead_of, Some(300));
+    }
+}

@@ -222,7 +222,8 @@ impl PeerState {
         let (lease, length) = (&self.lease, lease_duration(&ctx.config));
         let leads = self.can_serve() && self.raft.is_leader() && self.raft.term() == self.role.term;
         // Followers may apply a split or a merge first. Their promises do not cover the region that gets the keys.
-        let may_extend = leads && self.is_settled() && !lease.transfer_started && self.may_promise();
+        let is_settled = self.is_settled() || ctx.config.is_injected(InjectedBug::PromisesOutliveSplit);
+        let may_extend = leads && is_settled && !lease.transfer_started && self.may_promise();
         let start = may_extend.then(|| self.promised_since(ctx)).flatten();
         let start = start.filter(|start| executor::clocks().within(length, *start));
         // A renewal waits up to a tick for the beacon that confirms it, and must last until the next one.

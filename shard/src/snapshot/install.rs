@@ -311,6 +311,7 @@ pub(crate) async fn ingest_flushed(
     // With a corrupt SST, erase even a range that looks empty: dropping that SST could uncover deleted data.
     let (corruptions_repaired, always_erases) = (shard.repairs.corruptions_found(), shard.repairs.has_corrupt_files());
 
+    base::rare::reached("ingestion of a snapshot");
     let shard = shard.clone();
     executor::spawn_local(Class::Background, async move {
         shard.inbox.push(EngineInput::SstOpFinished(ingest_files(&engine, &dir, &files, ranges, always_erases).await));

@@ -29,6 +29,8 @@ pub enum InjectedBug {
     PromiseStartsAtResponse,
     /// The promise of one follower supports a lease.
     PromisesWithoutQuorum,
+    /// Promises extend the lease of a leader whose followers may have applied a split before it.
+    PromisesOutliveSplit,
     /// The log records flushes that did not happen.
     FlushLoggedButNotDone,
     /// A new leader serves reads before it has applied all committed entries.

@@ -14,6 +14,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
     let (nodes, focus) = match bug {
         // These need one more node than replicas.
         Bug::LogRecyclingDropsHardState
+        | Bug::PromisesOutliveSplit
         | Bug::SplitBeforeRecord
         | Bug::EngineBeforeRecord
         | Bug::DestroyWithoutFlush

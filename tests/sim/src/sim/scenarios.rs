@@ -12,12 +12,14 @@ use proto::metapb;
 use shard::InjectedBug;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
+use super::hibernation_scenarios::SETTLE;
 use super::leader::Leader;
+use super::pd_group::PD_ENDPOINTS;
 use super::{invariants, operators};
-use crate::client::CallResult;
+use crate::client::{CallResult, Client};
 
 /// The injected bugs that have a scenario.
-pub const BUGS_WITH_SCENARIO: [InjectedBug; 25] = [
+pub const BUGS_WITH_SCENARIO: [InjectedBug; 26] = [
     InjectedBug::LeaseIgnoresSuspend,
     InjectedBug::LogRecyclingDropsHardState,
     InjectedBug::SplitBeforeRecord,
@@ -43,6 +45,7 @@ pub const BUGS_WITH_SCENARIO: [InjectedBug; 25] = [
     InjectedBug::HibernationIgnoresMissedRemoval,
     InjectedBug::PendingSplitIgnored,
     InjectedBug::DestroyedPeerRegistered,
+    InjectedBug::PromisesOutliveSplit,
 ];
 
 /// Number of lifecycle events (splits, and creations or destructions of peers) that one scenario interrupts.
@@ -89,6 +92,7 @@ impl Cluster {
             InjectedBug::HibernationIgnoresMissedRemoval => self.remove_isolated_hibernating_peer(),
             InjectedBug::PendingSplitIgnored => self.split_with_a_slow_follower(),
             InjectedBug::DestroyedPeerRegistered => self.report_snapshot_late(),
+            InjectedBug::PromisesOutliveSplit => self.split_with_an_ingesting_leader(),
             _ => self.run_txn_scenario(bug),
         }
     }
@@ -118,6 +122,42 @@ impl Cluster {
         self.split_at(b"second", RECOVERY_LIMIT);
         self.wait_until_replicated();
         assert_eq!(self.shard_metric("snapshots_sent_total"), snapshots, "seed {}: a needless snapshot", self.seed);
+    }
+
+    /// The ingestion of another region's snapshot keeps a leader from applying a split. Its followers apply it, and
+    /// write to the new region. The leader must no longer serve that region's keys.
+    fn split_with_an_ingesting_leader(&mut self) {
+        for config in self.nodes.iter_mut().map(|node| &mut node.config) {
+            (config.cores, config.snapshots.small_bytes) = (1, 0);
+        }
+        let reader = self.start_scenario();
+        let limits = r#"{"leader-schedule-limit":0,"region-schedule-limit":0}"#;
+        assert!(self.block_on(RECOVERY_LIMIT, operators::configure(limits)).expect("PD responds"));
+        self.must_put(&reader, "other", RECOVERY_LIMIT);
+        self.trigger_event(&operators::split(self.region_of(b"first").id, b"other"), self.must_get_leader().node);
+        self.run_for(SETTLE);
+        let (index, other) = (self.leader_node(b"first").expect("a leader"), self.region_of(b"other").id);
+        let spare = (0..self.nodes.len()).find(|node| self.find_peer(b"other", *node).is_none()).expect("four nodes");
+        self.trigger_event(&self.transfer_peer_operator(other, index, spare), index);
+        self.must_put(&reader, "first", RECOVERY_LIMIT);
+        let (region, peer) = (self.region_of(b"first").id, self.find_peer(b"first", index));
+        base::rare::start_counting();
+        let is_ingesting = self.submit_until(EVENT_LIMIT, &self.transfer_peer_operator(other, spare, index), |pause| {
+            self.sim.run_until(pause, || base::rare::counts().contains_key("ingestion of a snapshot"))
+        });
+        assert!(is_ingesting, "seed {}: no snapshot arrived", self.seed);
+        self.sim.slow_pool(self.nodes[index].sim, EVENT_LIMIT);
+        self.run_for(SHORT_DELAY);
+        self.sim.slow_pool(self.nodes[index].sim, Duration::ZERO);
+        let follower = (0..self.nodes.len()).find(|node| ![index, spare].contains(node)).expect("four nodes");
+        self.trigger_event(&operators::split(region, b"g"), follower);
+        let result = self.block_on(RECOVERY_LIMIT, async move {
+            executor::sleep(SETTLE).await;
+            let writer = Client::new(PD_ENDPOINTS);
+            while writer.put(&"first".into(), &"newer".into()).await.result != CallResult::Done(()) {}
+            reader.read_once(&"first".into(), peer, false).await
+        });
+        assert_ne!(result, CallResult::Done(Some("value".into())), "seed {}: a stale read", self.seed);
     }
 
     /// The task that has received a snapshot pauses until its peer is removed again. The node must still accept another

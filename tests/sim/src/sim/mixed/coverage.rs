@@ -23,6 +23,7 @@ pub const RARE_STATES: &[&str] = &[
     "import during a GC sweep",
     "import that a replica has not confirmed",
     "import whose replicas count TTLs from different times",
+    "ingestion of a snapshot",
     "leaders leave a slow disk",
     "merge fenced at its target",
     "migration by linked SSTs",
