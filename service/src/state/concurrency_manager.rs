@@ -8,6 +8,7 @@
 //! election, so it also waits for a timestamp.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,11 @@ use std::time::Duration;
 use base::{CoreId, Instant, RegionId};
 use bytes::Bytes;
 use executor::PoolDrop;
+use futures_util::future::{Either, select};
 use mvcc::txn::{Lock, LocksByKey, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::TikvService;
-use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, Shard, reply};
+use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, reply};
 
 /// How long a request waits for a timestamp. This covers a PD restart or leader transfer, which matters because some
 /// clients pass `ServerIsBusy` on to the application.
@@ -29,6 +31,11 @@ const STALE_READ_PD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause after a failed attempt to sync `max_ts` in the background.
 const SYNC_PAUSE: Duration = Duration::from_millis(200);
+
+/// A core that cannot sync `max_ts` for this long gives away the leaders that wait for it. PD elects a leader sooner.
+const EVICTION_DELAY: Duration = Duration::from_secs(1);
+/// The most leaders that a shard gives away per [`SYNC_PAUSE`].
+const EVICTIONS_MAX: usize = 64;
 
 /// How far a client's timestamp may be ahead of PD's clock (`max-ts.max-drift`).
 const DRIFT_MS_MAX: u64 = 60_000;
@@ -137,12 +144,33 @@ impl ConcurrencyManager {
     /// The caller must check `is_synced` before it uses `max_ts`. Fails if PD does not respond in time.
     pub(crate) async fn sync(&self, host: &CoreHost, region: RegionId) -> Result<(), RegionError> {
         let started = executor::now();
-        let is_leader = |shard: Rc<Shard>| shard.is_leader(region);
-        while !self.is_synced(host, region) && host.local(region).is_ok_and(is_leader) {
+        let must_wait =
+            || !self.is_synced(host, region) && host.local(region).is_ok_and(|shard| shard.is_leader(region));
+        while must_wait() {
             let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
-            self.sync_once(host, left).await.map_err(|_| RegionError::MaxTimestampNotSynced(region))?;
+            let released = async {
+                while must_wait() {
+                    executor::sleep(SYNC_PAUSE).await;
+                }
+            };
+            // Boxed, because every command's future would otherwise have room for this rare wait.
+            if let Either::Left((Err(_), _)) = select(Box::pin(self.sync_once(host, left)), Box::pin(released)).await {
+                return Err(RegionError::MaxTimestampNotSynced(region));
+            }
         }
         Ok(())
+    }
+
+    /// After [`EVICTION_DELAY`], keeps moving the leaders that wait for a sync to other stores. Never returns.
+    async fn evict_waiting_leaders(&self, host: &CoreHost) {
+        executor::sleep(EVICTION_DELAY).await;
+        let _outage = host.node.resources.report_pd_outage();
+        loop {
+            for shard in host.shards() {
+                shard::raft::evict_leaders_for_pd(&shard, EVICTIONS_MAX, |region| !self.is_synced(host, region));
+            }
+            executor::sleep(SYNC_PAUSE).await;
+        }
     }
 
     /// Raises `max_ts` to a fresh timestamp, which covers every invalidation before this call.
@@ -225,9 +253,14 @@ impl TikvService {
         loop {
             if concurrency.synced_generation.get() == Some(host.ts_generation()) {
                 host.ts_invalidated.notified().await;
-            } else if concurrency.sync_once(host, PD_TIMEOUT).await.is_err() {
-                executor::sleep(SYNC_PAUSE).await;
+                continue;
             }
+            let sync = async {
+                while concurrency.sync_once(host, PD_TIMEOUT).await.is_err() {
+                    executor::sleep(SYNC_PAUSE).await;
+                }
+            };
+            select(pin!(sync), pin!(concurrency.evict_waiting_leaders(host))).await;
         }
     }
 }

@@ -127,8 +127,17 @@ fn best_transferee(shard: &Shard, region: RegionId, candidates: &[PeerId]) -> Op
     let peer = peers.get(&region)?;
     let followers = peer.raft.followers();
     let matched = |to: &PeerId| followers.iter().find(|(id, _)| id == to).map(|(_, matched)| *matched);
+    let links = shard.ctx.links();
+    let lacks_pd = |to: PeerId| {
+        peer.meta.region.peers.iter().any(|other| other.id == to.0 && links.lacks_pd(other.store_id.into()))
+    };
     // `max_by_key` returns the last of equal maxima.
-    candidates.iter().rev().filter(|to| peer.can_transfer_to(&shard.ctx, **to)).max_by_key(|to| matched(to)).copied()
+    candidates
+        .iter()
+        .rev()
+        .filter(|to| peer.can_transfer_to(&shard.ctx, **to) && !lacks_pd(**to))
+        .max_by_key(|to| matched(to))
+        .copied()
 }
 
 /// Finds a region's middle key on the blocking pool. At most one size scan runs per region.

@@ -14,7 +14,9 @@ pub(crate) mod transfer_leader;
 
 pub use entry_cache::{entry_cache_bytes, trim_entry_cache};
 pub use log_stall::watch_log;
-pub use transfer_leader::{evict_leaders, evict_leaders_for_space, evict_leaders_for_speed, transfer_leader};
+pub use transfer_leader::{
+    evict_leaders, evict_leaders_for_pd, evict_leaders_for_space, evict_leaders_for_speed, transfer_leader,
+};
 
 pub(crate) use campaign::{activate_peer, retry_campaign};
 pub(crate) use effects::{collect_effects, notify_persisted, send_persisted_messages, start_fetches, step_fetched};

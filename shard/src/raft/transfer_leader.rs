@@ -1,4 +1,4 @@
-//! Leader transfers, and the eviction of all leaders before a node shuts down and while its disk is full or slow.
+//! Leader transfers, and the eviction of leaders from a node that shuts down, has a full or slow disk, or lacks PD.
 
 use std::rc::Rc;
 
@@ -69,13 +69,28 @@ pub fn evict_leaders_for_speed(shard: &Rc<Shard>, limit: usize) -> usize {
     base::rare::reached("leaders leave a slow disk");
     let links = shard.ctx.links();
     evict_leaders_to(shard, limit, |leader, peer| {
-        // A merge or an import may have chosen this leader.
-        !leader.is_merging()
-            && leader.merging.parked.is_empty()
-            && !leader.has_unfinished_import()
+        is_free_to_move(leader)
             && links.has_faster_log(peer.store_id.into()) == Some(true)
             && shard.full_stores.has_free_space(peer)
     })
+}
+
+/// Like [`evict_leaders_for_space`], but only for regions that are `waiting` for a timestamp, and to stores that are
+/// not. If PD is down for all, a leader thus visits each store at most once.
+pub fn evict_leaders_for_pd(shard: &Rc<Shard>, limit: usize, waiting: impl Fn(RegionId) -> bool) -> usize {
+    let links = shard.ctx.links();
+    evict_leaders_to(shard, limit, |leader, peer| {
+        is_free_to_move(leader)
+            && links.is_healthy(peer.store_id.into())
+            && !links.lacks_pd(peer.store_id.into())
+            && shard.full_stores.has_free_space(peer)
+            && waiting(leader.meta.region_id())
+    })
+}
+
+/// Returns false if a merge or an import may have chosen this leader.
+fn is_free_to_move(leader: &PeerState) -> bool {
+    !leader.is_merging() && leader.merging.parked.is_empty() && !leader.has_unfinished_import()
 }
 
 fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&PeerState, &metapb::Peer) -> bool) -> usize {

@@ -66,6 +66,7 @@ pub(super) struct Link {
     pub(super) promises: Promises,
     /// The typical duration of the store's log writes, if it has had enough of them.
     pub(super) log_latency: Option<Duration>,
+    pub(super) lacks_pd: bool,
 }
 
 /// The links to all known stores.
@@ -151,6 +152,11 @@ impl Links {
     pub(crate) fn has_faster_log(&self, store: StoreId) -> Option<bool> {
         let (own, other) = (self.log_latency?, self.stores.get(&store)?.log_latency?);
         self.is_reachable(store).then(|| is_much_slower(own, other))
+    }
+
+    /// Returns whether `store` reports that it gets no timestamps from PD.
+    pub(crate) fn lacks_pd(&self, store: StoreId) -> bool {
+        self.stores.get(&store).is_some_and(|link| link.lacks_pd)
     }
 
     /// Returns whether most other stores have a much faster log.

@@ -61,6 +61,9 @@ struct Beacon {
     /// The typical duration of the sender's log writes.
     #[prost(uint64, optional, tag = "9")]
     log_latency_micros: Option<u64>,
+    /// The sender gets no timestamps from PD.
+    #[prost(bool, tag = "10")]
+    lacks_pd: bool,
 }
 
 /// A node's side of the beacons, shared by its shards.
@@ -78,6 +81,8 @@ struct State {
     published: Arc<Links>,
     log_latency: LogLatency,
     is_log_slow: bool,
+    /// The number of cores that wait in vain for a timestamp.
+    cores_without_pd: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -142,6 +147,12 @@ impl Liveness {
         state.is_log_slow
     }
 
+    /// Adds `change` to the number of cores that get no timestamps from PD.
+    pub(crate) fn count_cores_without_pd(&self, change: isize) {
+        let mut state = self.lock();
+        state.cores_without_pd = state.cores_without_pd.saturating_add_signed(change);
+    }
+
     /// Records a tick of a shard of `store`, and runs a round if one is due. `skipped_ticks` is the number that its
     /// awake peers skip, or `None` if it has no replicated region. Without `clocks`, no promises are renewed.
     pub(crate) fn tick(
@@ -181,6 +192,7 @@ impl Liveness {
         (link.incarnation, link.sent_nanos) = (beacon.incarnation, beacon.sent_nanos);
         (link.received_at, link.silent_rounds) = (now, 0);
         link.log_latency = beacon.log_latency_micros.map(Duration::from_micros);
+        link.lacks_pd = beacon.lacks_pd;
         link.skipped_ticks = beacon.skipped_ticks.min(SKIPPED_TICKS_MAX);
         let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
         if is_heard {
@@ -283,6 +295,7 @@ impl State {
                     skipped_ticks,
                     membership_changes: link.membership_changes,
                     log_latency_micros: self.links.log_latency.map(|latency| latency.as_micros() as u64),
+                    lacks_pd: self.cores_without_pd > 0,
                     promises: renewal.clone().filter(|_| is_heard).map(|renewal| link.promises.update(renewal)),
                 };
                 beacons.push((*store, envelope(own, *store, &beacon)));

@@ -58,7 +58,23 @@ pub struct NodeResources {
     pub(crate) peers: Arc<PeerRegistry>,
 }
 
+/// Tells the other stores, until it is dropped, that this node gets no timestamps from PD.
+struct PdOutage<'a>(&'a Liveness);
+
+impl Drop for PdOutage<'_> {
+    fn drop(&mut self) {
+        self.0.count_cores_without_pd(-1);
+    }
+}
+
 impl NodeResources {
+    /// Keeps other stores from transferring leaders to this one, until the result is dropped.
+    #[must_use]
+    pub fn report_pd_outage(&self) -> impl Sized {
+        self.liveness.count_cores_without_pd(1);
+        PdOutage(&self.liveness)
+    }
+
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket) -> Arc<NodeResources> {
         let (disk, storage, stalls, overload, lock_bytes, staging, import_switches, liveness) = Default::default();

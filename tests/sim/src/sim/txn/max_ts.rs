@@ -39,7 +39,7 @@ impl Cluster {
     }
 
     /// A node is partitioned from PD and then becomes the leader of a second region, for which it cannot sync `max_ts`.
-    /// Its first region must still commit with 1PC.
+    /// Its first region must still commit with 1PC, and the second must get another leader.
     pub(super) fn elect_without_pd(&mut self, client: &Rc<TxnClient>) {
         let (kept, gained) = (encode(b"kept"), encode(b"other"));
         self.split_at(&gained, RECOVERY_LIMIT);
@@ -58,5 +58,11 @@ impl Cluster {
             let is_committed = matches!(result, Some(Ok(_)));
             assert!(is_committed, "seed {}: an election in another region blocked a commit: {result:?}", self.seed);
         }
+        let writer = client.clone();
+        let result =
+            self.sim.block_on(self.client, async move { commit_key(&writer, &"other".into()).await }, OUTAGE_MAX);
+        assert!(matches!(result, Some(Ok(_))), "seed {}: a leader without PD blocked a commit: {result:?}", self.seed);
+        self.wait_ms(1000, 2000);
+        assert_eq!(self.leader_node(&kept), Some(index), "seed {}: a leader that needs no PD has moved", self.seed);
     }
 }
