@@ -98,6 +98,8 @@ async fn run_shards(
     node.to_coordinator.send(FromCore::Started).await.map_err(|_| NodeError::Stopped)?;
     executor::shutdown_signal().await;
     splitter.cancel();
+    // A store without PD would otherwise return the leaders that it gets.
+    let _outage = host.node.resources.report_pd_outage();
     // After a failure, elections on the other nodes are faster than leader transfers.
     if node.failure().is_none() {
         shutdown::evict_leaders(&host).await;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use base::{CoreId, RegionId};
 
-use crate::state::concurrency_manager::{PD_TIMEOUT, busy};
+use crate::state::concurrency_manager::{PD_TIMEOUT, busy, run_while};
 use shard::{CoordinatorMessage, CoreHost, RegionError, reply};
 
 /// Timestamps per batch. Unused ones are skipped.
@@ -34,7 +34,11 @@ impl CausalTsProvider {
             let generation = host.ts_generation();
             let (reply, receiver) = reply();
             host.control(CoreId(0), CoordinatorMessage::Timestamps { count: BATCH_SIZE, reply });
-            let last = match executor::timeout(PD_TIMEOUT, receiver.wait()).await {
+            // A leader that waits for PD may be evicted. The client's retry then finds its successor.
+            let leads = || host.local(region).is_ok_and(|shard| shard.is_leader(region));
+            let (led, waiting) = (leads(), executor::timeout(PD_TIMEOUT, receiver.wait()));
+            let response = run_while(|| !led || leads(), waiting).await;
+            let last = match response.ok_or(RegionError::MaxTimestampNotSynced(region))? {
                 Ok(response) => response.ok_or(RegionError::Closing)?.map_err(|error| busy(error.to_string()))?,
                 Err(_) => return Err(busy("PD did not respond in time".into())),
             };

@@ -16,7 +16,7 @@ use std::time::Duration;
 use base::{CoreId, Instant, RegionId};
 use bytes::Bytes;
 use executor::PoolDrop;
-use futures_util::future::{Either, select};
+use futures_util::future::select;
 use mvcc::txn::{Lock, LocksByKey, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::TikvService;
@@ -148,13 +148,7 @@ impl ConcurrencyManager {
             || !self.is_synced(host, region) && host.local(region).is_ok_and(|shard| shard.is_leader(region));
         while must_wait() {
             let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
-            let released = async {
-                while must_wait() {
-                    executor::sleep(SYNC_PAUSE).await;
-                }
-            };
-            // Boxed, because every command's future would otherwise have room for this rare wait.
-            if let Either::Left((Err(_), _)) = select(Box::pin(self.sync_once(host, left)), Box::pin(released)).await {
+            if let Some(Err(_)) = run_while(must_wait, self.sync_once(host, left)).await {
                 return Err(RegionError::MaxTimestampNotSynced(region));
             }
         }
@@ -164,6 +158,7 @@ impl ConcurrencyManager {
     /// After [`EVICTION_DELAY`], keeps moving the leaders that wait for a sync to other stores. Never returns.
     async fn evict_waiting_leaders(&self, host: &CoreHost) {
         executor::sleep(EVICTION_DELAY).await;
+        tracing::warn!(core = host.core.0, "PD sends no timestamp, evicting the leaders that wait for one");
         let _outage = host.node.resources.report_pd_outage();
         loop {
             for shard in host.shards() {
@@ -261,6 +256,18 @@ impl TikvService {
                 }
             };
             select(pin!(sync), pin!(concurrency.evict_waiting_leaders(host))).await;
+        }
+    }
+}
+
+/// Returns the result of `future`, or `None` if `is_needed` fails at one of its periodic checks.
+pub(super) async fn run_while<T>(is_needed: impl Fn() -> bool, future: impl Future<Output = T>) -> Option<T> {
+    // Boxed, because every command's future would otherwise have room for this rare wait.
+    let mut future = Box::pin(future);
+    loop {
+        match executor::timeout(SYNC_PAUSE, &mut future).await {
+            Err(_) if is_needed() => {}
+            result => return result.ok(),
         }
     }
 }

@@ -129,7 +129,11 @@ fn best_transferee(shard: &Shard, region: RegionId, candidates: &[PeerId]) -> Op
     let matched = |to: &PeerId| followers.iter().find(|(id, _)| id == to).map(|(_, matched)| *matched);
     let links = shard.ctx.links();
     let lacks_pd = |to: PeerId| {
-        peer.meta.region.peers.iter().any(|other| other.id == to.0 && links.lacks_pd(other.store_id.into()))
+        peer.meta
+            .region
+            .peers
+            .iter()
+            .any(|other| other.id == to.0 && links.lacks_pd(other.store_id.into()) == Some(true))
     };
     // `max_by_key` returns the last of equal maxima.
     candidates

@@ -70,6 +70,7 @@ pub fn evict_leaders_for_speed(shard: &Rc<Shard>, limit: usize) -> usize {
     let links = shard.ctx.links();
     evict_leaders_to(shard, limit, |leader, peer| {
         is_free_to_move(leader)
+            && links.lacks_pd(peer.store_id.into()) != Some(true)
             && links.has_faster_log(peer.store_id.into()) == Some(true)
             && shard.full_stores.has_free_space(peer)
     })
@@ -82,7 +83,7 @@ pub fn evict_leaders_for_pd(shard: &Rc<Shard>, limit: usize, waiting: impl Fn(Re
     evict_leaders_to(shard, limit, |leader, peer| {
         is_free_to_move(leader)
             && links.is_healthy(peer.store_id.into())
-            && !links.lacks_pd(peer.store_id.into())
+            && links.lacks_pd(peer.store_id.into()) == Some(false)
             && shard.full_stores.has_free_space(peer)
             && waiting(leader.meta.region_id())
     })
@@ -97,17 +98,23 @@ fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&PeerS
     if shard.run_state.is_finished() {
         return 0;
     }
-    let (mut remaining, mut transfers) = (0, Vec::new());
+    let (mut remaining, mut transfers, links) = (0, Vec::new(), shard.ctx.links());
     for (region, peer) in shard.peers.borrow().iter() {
         if !peer.is_leader() || peer.phase != Phase::Serving || peer.raft.is_sole_voter() {
             continue;
         }
         remaining += 1;
-        if transfers.len() < limit
-            && let Some(to) = peer.raft.best_transferee_among(|id: PeerId| {
-                peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_eligible(peer, other))
+        let best = |needs_pd: bool| {
+            let is_suitable = |other: &metapb::Peer| {
+                is_eligible(peer, other) && !(needs_pd && links.lacks_pd(other.store_id.into()) == Some(true))
+            };
+            peer.raft.best_transferee_among(|id: PeerId| {
+                peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_suitable(other))
                     && peer.can_transfer_to(&shard.ctx, id)
             })
+        };
+        if transfers.len() < limit
+            && let Some(to) = best(true).or_else(|| best(false))
         {
             transfers.push((*region, to));
         }

@@ -66,7 +66,7 @@ pub(super) struct Link {
     pub(super) promises: Promises,
     /// The typical duration of the store's log writes, if it has had enough of them.
     pub(super) log_latency: Option<Duration>,
-    pub(super) lacks_pd: bool,
+    pub(super) lacks_pd: Option<bool>,
 }
 
 /// The links to all known stores.
@@ -154,9 +154,9 @@ impl Links {
         self.is_reachable(store).then(|| is_much_slower(own, other))
     }
 
-    /// Returns whether `store` reports that it gets no timestamps from PD.
-    pub(crate) fn lacks_pd(&self, store: StoreId) -> bool {
-        self.stores.get(&store).is_some_and(|link| link.lacks_pd)
+    /// Returns whether `store` reports that it gets no timestamps from PD; `None` for an older release.
+    pub(crate) fn lacks_pd(&self, store: StoreId) -> Option<bool> {
+        self.stores.get(&store)?.lacks_pd
     }
 
     /// Returns whether most other stores have a much faster log.

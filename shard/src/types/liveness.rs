@@ -61,9 +61,9 @@ struct Beacon {
     /// The typical duration of the sender's log writes.
     #[prost(uint64, optional, tag = "9")]
     log_latency_micros: Option<u64>,
-    /// The sender gets no timestamps from PD.
-    #[prost(bool, tag = "10")]
-    lacks_pd: bool,
+    /// The sender gets no timestamps from PD, or is stopping.
+    #[prost(bool, optional, tag = "10")]
+    lacks_pd: Option<bool>,
 }
 
 /// A node's side of the beacons, shared by its shards.
@@ -295,7 +295,7 @@ impl State {
                     skipped_ticks,
                     membership_changes: link.membership_changes,
                     log_latency_micros: self.links.log_latency.map(|latency| latency.as_micros() as u64),
-                    lacks_pd: self.cores_without_pd > 0,
+                    lacks_pd: Some(self.cores_without_pd > 0),
                     promises: renewal.clone().filter(|_| is_heard).map(|renewal| link.promises.update(renewal)),
                 };
                 beacons.push((*store, envelope(own, *store, &beacon)));
