@@ -22,12 +22,13 @@ const warning = (text) => ({ level: "warning", text });
 export function storeFinding(store, state) {
   const name = `Store ${store.id} (${store.address})`;
   const space = `${size(store.available)} of ${size(store.capacity)} available`;
-  if (store.silent_s >= SILENT_S) return problem(`${name} has sent no heartbeat for ${store.silent_s} s.`);
+  const progress = store.evacuation ? `: ${store.evacuation}` : "";
+  if (store.silent_s >= SILENT_S) return problem(`${name} has sent no heartbeat for ${store.silent_s} s${progress}.`);
   if (store.slow_score >= STALLED_SCORE) return problem(`${name} has a stalled disk.`);
   if (store.is_stopping) return warning(`${name} is stopping.`);
   if (store.is_busy) return problem(`${name} is full and refuses writes: ${space}.`);
   if (store.slow_score >= SLOW_SCORE) return warning(`${name} has a slow disk and gives up its leaders.`);
-  if (store.status === "Offline") return warning(`${name} is being removed.`);
+  if (store.status === "Offline") return warning(`${name} is being removed${progress}.`);
   if (store.available < store.capacity * (1 - state.low_space_ratio)) {
     return warning(`${name} is low on space and gets no new replicas: ${space}.`);
   }

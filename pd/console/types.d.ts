@@ -23,6 +23,7 @@ interface Store {
   slow_score: number;
   is_busy: boolean;
   is_stopping: boolean;
+  evacuation: string | null;
   regions: number;
   leaders: number;
   cores: Core[];

@@ -222,6 +222,11 @@ fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
     let store = leader_state.stores.with_heartbeat(store);
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
+    let mut status = status(&report, store.last_heartbeat, totals, leader_state.settings().weight(store.id));
+    if let Some(progress) = leader_state.scheduler().evacuation(executor::now(), &region_tree, store.id) {
+        status["evacuation"] = json!(progress);
+        status["evacuation"]["summary"] = json!(progress.to_string());
+    }
     json!({
         "store": {
             "id": store.id,
@@ -239,7 +244,7 @@ fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
             "state_name": store_status(leader_state, &store).name(),
             "node_state_name": store.node_state().as_str_name(),
         },
-        "status": status(&report, store.last_heartbeat, totals, leader_state.settings().weight(store.id)),
+        "status": status,
     })
 }
 

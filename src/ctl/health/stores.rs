@@ -59,7 +59,9 @@ impl Store {
     }
 
     fn finding(&self, kind: &'static str, text: &str) -> Finding {
-        let message = format!("store {} ({}) {text}", self.id(), display(&self.item["store"]["address"]));
+        let progress = self.item["status"]["evacuation"]["summary"].as_str();
+        let progress = progress.map(|summary| format!("; {summary}")).unwrap_or_default();
+        let message = format!("store {} ({}) {text}{progress}", self.id(), display(&self.item["store"]["address"]));
         Finding { kind, ids: vec![self.id()], message }
     }
 

@@ -6,12 +6,14 @@
 //! Each call plans at most one operator and checks a bounded number of regions. A balance plan always narrows the gap
 //! between two stores, so the sum of squared scores falls and balancing terminates. It never worsens a region's fit.
 //! Any store can be a source, because rules and zones may confine its regions to stores that are all below the mean.
+//! Free space goes before scores: peers leave a store that is low on it, and none moves from ample space to less.
 
 use super::fit::{Layout, LeaderRank};
 use super::merge::is_fully_replicated;
 use super::operator::{Kind, Plan};
 use super::placement::{PlanContext, new_peer};
 use super::step::Step;
+use super::store_limit::{LimitType, cost};
 use super::view::{StoreView, peer_on, voters};
 use crate::region_tree::{Region, StoreTotals};
 use base::Prng;
@@ -23,6 +25,8 @@ const SAMPLE_SIZE: usize = 8;
 const SOURCES: usize = 6;
 /// Stores are balanced if their scores differ by less than `mean / TOLERANCE`.
 const TOLERANCE: f64 = 50.0;
+/// A store sheds peers below this multiple of the free space at `low-space-ratio`. The margin keeps them from returning.
+const SHEDDING_SPACE: f64 = 0.75;
 
 /// Plans a leader transfer to a store with a lower leader score.
 pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
@@ -53,10 +57,13 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     })
 }
 
-/// Plans a peer move to a store with a lower region score.
+/// Plans a peer move to a store with a lower region score, or away from a store that is low on space.
 pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let capacity = ctx.mean_capacity();
     let stores = by_score(ctx, |store| ctx.region_score(store, capacity));
+    if let Some(plan) = relieve_full_store(ctx, &stores, prng) {
+        return Some(plan);
+    }
     let mean = mean(&stores);
     sources(&stores, mean / TOLERANCE, prng).into_iter().find_map(|(score, source)| {
         let totals = ctx.cluster.region_tree.store_totals(source.id);
@@ -70,13 +77,41 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
                 gap >= (mean / TOLERANCE).max(source_delta.min(target_delta))
             };
             let lighter = stores.iter().rev().take_while(|(other, _)| score - other > mean / TOLERANCE);
-            let mut targets = lighter.filter(narrows_gap).map(|(_, store)| store).peekable();
+            let has_space = |store: &&&StoreView| ctx.has_ample_space(store) || !ctx.has_ample_space(source);
+            let mut targets = lighter.filter(narrows_gap).map(|(_, store)| store).filter(has_space).peekable();
             targets.peek()?;
             let old = peer_on(region, source.id)
                 .filter(|_| ctx.cluster.labels.may_balance(region) && !ctx.is_placed_by_load(region, source.id))
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
             let slot = ctx.slot_of(region, old)?;
             let target = targets.find(|store| {
+                slot.accepts(store) && ctx.may_hold(region, store) && ctx.is_ready_for_peer(region, store)
+            })?;
+            let steps = ctx.replace(region, old, new_peer(target.id))?;
+            Some(Plan::new(region.meta.id, "balance-region", Kind::Region, steps))
+        })
+    })
+}
+
+/// Plans a peer move from a store that is low on space to one with ample space, whatever their scores.
+fn relieve_full_store(ctx: &PlanContext<'_>, stores: &[(f64, &StoreView)], prng: &mut Prng) -> Option<Plan> {
+    let (stores, config) = (stores.iter().rev().map(|(_, store)| *store), ctx.cluster.config);
+    let is_full = |store: &StoreView| {
+        (store.available as f64) < store.capacity as f64 * (1.0 - config.low_space_ratio) * SHEDDING_SPACE
+    };
+    let targets = Vec::from_iter(stores.clone().filter(|store| ctx.has_ample_space(store)));
+    let mut sources = Vec::from_iter(stores.filter(|store| !targets.is_empty() && is_full(store)));
+    prng.shuffle(&mut sources);
+    sources.into_iter().take(SOURCES).find_map(|source| {
+        pick(ctx, ctx.cluster.region_tree.store_totals(source.id), StoreTotals::peers_from, prng, |region| {
+            let (rates, cost) = (config.rates(source.id), cost(region.size_mib()));
+            let old = peer_on(region, source.id)
+                .filter(|_| {
+                    ctx.controller.limits.is_available(ctx.cluster.now, source.id, LimitType::Remove, rates, cost)
+                })
+                .filter(|_| ctx.cluster.labels.may_balance(region) && is_fully_replicated(ctx, region))?;
+            let slot = ctx.slot_of(region, old)?;
+            let target = targets.iter().find(|store| {
                 slot.accepts(store) && ctx.may_hold(region, store) && ctx.is_ready_for_peer(region, store)
             })?;
             let steps = ctx.replace(region, old, new_peer(target.id))?;
@@ -139,4 +174,34 @@ fn pick<'a, I: Iterator<Item = u64> + 'a>(
         .filter_map(|id| ctx.cluster.region(id))
         .filter(|region| ctx.is_schedulable(region) && ctx.cluster.has_quorum(region, &voters(region)))
         .find_map(plan)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{TestCluster, heartbeat, voter};
+    use super::*;
+
+    /// Returns the stores that gain and lose a peer, if all `regions` are on the first three of four.
+    fn planned(regions: u64, free_gib: [u64; 4]) -> Option<(u64, u64)> {
+        let mut env = TestCluster::new(4);
+        for id in 10..10 + regions {
+            env.report(heartbeat(id, (&id.to_string(), &(id + 1).to_string()), 1, &[1, 2, 3].map(voter)));
+        }
+        for (store, free) in env.stores.values_mut().zip(free_gib) {
+            (store.capacity, store.available) = (100 << 30, free << 30);
+        }
+        match &balance_region(&env.context(), &mut Prng::new(1))?.steps[..] {
+            [Step::AddLearner(new), .., Step::RemovePeer(old)] => Some((new.store_id, old.store_id)),
+            steps => panic!("{steps:?}"),
+        }
+    }
+
+    #[test]
+    fn peers_leave_a_full_store_and_do_not_return_while_it_is_nearly_full() {
+        assert_eq!(planned(1, [90, 3, 90, 90]), Some((4, 2)));
+        assert_eq!(planned(1, [90, 18, 90, 90]), None);
+        assert_eq!(planned(1, [90, 3, 90, 25]), None);
+        assert_eq!(planned(20, [90, 90, 90, 25]), None);
+        assert!(planned(20, [25; 4]).is_some() && planned(20, [90; 4]).is_some());
+    }
 }

@@ -11,7 +11,7 @@ use super::load::Loads;
 use super::operator::{Kind, MergeState, Operator, Plan, Record};
 use super::step::{Progress, Step};
 use super::store_limit::{LimitType, Limits, cost};
-use super::view::{Cluster, is_joint};
+use super::view::{Cluster, StoreView, is_joint};
 use crate::region_tree::Region;
 use base::Instant;
 use proto::pdpb::{OperatorStatus, RegionHeartbeatResponse};
@@ -142,7 +142,7 @@ impl Controller {
             return Err(AdmitError::Impossible(reason));
         }
         self.finish(plan.region, OperatorStatus::Replace, "replaced by another operator", cluster.now);
-        for (store, limit_type) in plan.steps.iter().filter_map(charged_limit) {
+        for (store, limit_type) in plan.steps.iter().filter_map(|step| charged_limit(cluster, step)) {
             let rates = cluster.config.rates(store);
             self.limits.take(cluster.now, store, limit_type, rates, cost(region.size_mib()));
         }
@@ -183,7 +183,7 @@ impl Controller {
         if plan.is_admin {
             return Ok(());
         }
-        for (store, limit_type) in plan.steps.iter().filter_map(charged_limit) {
+        for (store, limit_type) in plan.steps.iter().filter_map(|step| charged_limit(cluster, step)) {
             let rates = cluster.config.rates(store);
             if !self.limits.is_available(cluster.now, store, limit_type, rates, cost(region.size_mib())) {
                 return Err(AdmitError::StoreLimit(store));
@@ -386,8 +386,15 @@ impl Controller {
     }
 }
 
-fn charged_limit(step: &Step) -> Option<(u64, LimitType)> {
+/// The limit on removals protects a store that stays in service. A drain obeys only a limit set for its store alone.
+fn charged_limit(cluster: &Cluster<'_>, step: &Step) -> Option<(u64, LimitType)> {
+    let is_exempt = |store: &StoreView| {
+        let has_own_limit =
+            cluster.config.rates(store.id).remove_peer != cluster.config.default_store_limit.remove_peer;
+        store.is_down(cluster.now, cluster.config) || !(store.is_up() || has_own_limit)
+    };
     match step {
+        Step::RemovePeer(peer) if cluster.stores.get(&peer.store_id).is_some_and(is_exempt) => None,
         Step::AddLearner(peer) => Some((peer.store_id, LimitType::Add)),
         Step::RemovePeer(peer) => Some((peer.store_id, LimitType::Remove)),
         _ => None,
@@ -637,5 +644,18 @@ mod tests {
         assert_eq!(progress(&env, swap(1)), Progress::Failed("the peer to demote is the leader"));
         env.stores.get_mut(&4).expect("a store").has_reported = false;
         assert!(!is_sent(&env, swap(3)) && !is_sent(&env, Step::Promote(learner)));
+    }
+
+    #[test]
+    fn the_limit_on_removals_holds_up_neither_repair_nor_a_drain() {
+        let mut env = TestCluster::new(1);
+        let is_limited = |env: &TestCluster| charged_limit(&env.cluster(), &Step::RemovePeer(voter(1))).is_some();
+        assert!(is_limited(&env));
+        env.stores.get_mut(&1).expect("a store").state = proto::metapb::StoreState::Offline;
+        assert!(!is_limited(&env));
+        env.config.store_limit.entry(1).or_default().remove_peer = 2.0;
+        assert!(is_limited(&env), "the store has a limit of its own");
+        env.now = NOW + env.config.max_store_down_time;
+        assert!(!is_limited(&env));
     }
 }

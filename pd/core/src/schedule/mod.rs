@@ -22,6 +22,7 @@ pub mod controller;
 mod core_balance;
 pub mod core_operator;
 pub mod duration;
+mod evacuation;
 pub mod fit;
 pub mod fixed_config;
 mod hot_move;
@@ -51,6 +52,7 @@ pub use admin_operator::{Request, RequestError};
 pub use config::ScheduleConfig;
 pub use controller::{AdmitError, Controller, ScheduleCommand};
 pub use core_operator::CoreMove;
+pub use evacuation::EvacuationProgress;
 pub use label_rule::{Label, LabelRule, LabelRuleError};
 pub use labels::RegionLabels;
 pub use operator::{Kind, Operator, Plan, Record};
@@ -156,6 +158,7 @@ pub struct Scheduler {
     paused: BTreeMap<String, Range<Instant>>,
     started: Instant,
     patrol: Patrol,
+    evacuations: evacuation::Evacuations,
     /// The time until the next tick. It doubles while there is no work.
     wait: Duration,
 }
@@ -187,6 +190,7 @@ impl Scheduler {
             paused: BTreeMap::new(),
             started: now,
             patrol: Patrol::default(),
+            evacuations: Default::default(),
         }
     }
 
@@ -260,6 +264,12 @@ impl Scheduler {
         if command.is_some() { command } else { self.check(now, region_tree, id, Trigger::Heartbeat) }
     }
 
+    /// Returns how far the peers of a store that is down or offline have been replaced.
+    pub fn evacuation(&self, now: Instant, region_tree: &RegionTree, store: u64) -> Option<EvacuationProgress> {
+        let cluster = cluster!(self, now, region_tree);
+        self.evacuations.progress(&PlanContext { cluster, controller: &self.controller }, store)
+    }
+
     /// Records that a region no longer exists.
     pub fn region_removed(&mut self, now: Instant, id: u64) {
         self.controller.region_removed(id, now);
@@ -281,6 +291,7 @@ impl Scheduler {
         // Urgent regions keep their turn while no repair can start.
         let can_repair = self.controller.is_below_limit(&cluster, Kind::Replica) && self.controller.ids_wanted() == 0;
         let mut ids = if can_repair { self.patrol.next_urgent(region_tree) } else { Vec::new() };
+        ids.extend(self.evacuations.tick(&cluster).into_iter().filter(|_| can_repair));
         ids.extend(self.patrol.next_batch(region_tree));
         commands.extend(ids.into_iter().filter_map(|id| self.check(now, region_tree, id, Trigger::Patrol)));
         commands.extend(self.schedule(now, region_tree, prng));

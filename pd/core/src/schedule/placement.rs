@@ -1,4 +1,5 @@
-//! Peer placement: among the stores that a rule accepts, prefers the best isolation, then the lowest region score.
+//! Peer placement: among the stores that a rule accepts, prefers the best isolation, then ample free space, then the
+//! lowest region score.
 
 use super::controller::Controller;
 use super::operator::Kind;
@@ -7,6 +8,10 @@ use super::store_limit::{LimitType, cost};
 use super::view::{Cluster, StoreView, peer_on};
 use crate::region_tree::Region;
 use proto::metapb::{Peer, PeerRole};
+
+/// A store has ample space with this multiple of the free space at `low-space-ratio`. The margin keeps a store that has
+/// shed peers from getting them back.
+const AMPLE_SPACE: f64 = 1.5;
 
 /// The input of planners: the cluster and the running operators.
 #[derive(Clone, Copy)]
@@ -86,6 +91,13 @@ impl<'a> PlanContext<'a> {
         store.is_up() && store.is_connected(self.cluster.now) && !store.is_low_on_space(self.cluster.config)
     }
 
+    /// Returns whether a store stays well below `low-space-ratio` with the peers that are on their way to it.
+    pub fn has_ample_space(&self, store: &StoreView) -> bool {
+        let arriving = self.controller.influence.load_mib(store.id).max(0) as f64 * f64::from(1 << 20);
+        let wanted = store.capacity as f64 * (1.0 - self.cluster.config.low_space_ratio) * AMPLE_SPACE;
+        store.capacity == 0 || store.available as f64 - arriving >= wanted
+    }
+
     /// Returns whether a store can take a new peer now: it is not busy, slow or at one of its limits.
     pub fn is_ready_for_peer(&self, region: &Region, store: &StoreView) -> bool {
         let config = self.cluster.config;
@@ -111,7 +123,8 @@ impl<'a> PlanContext<'a> {
         let is_ready =
             |(isolation, store): &(u128, &StoreView)| *isolation == best && self.is_ready_for_peer(region, store);
         let scored = candidates.into_iter().filter(is_ready).map(|(_, store)| (self.region_score(store, mean), store));
-        scored.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, store)| store)
+        let is_tight = |store| !self.has_ample_space(store);
+        scored.min_by(|a, b| is_tight(a.1).cmp(&is_tight(b.1)).then(a.0.total_cmp(&b.0))).map(|(_, store)| store)
     }
 }
 
