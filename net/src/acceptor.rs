@@ -109,6 +109,7 @@ impl Target {
 pub struct Acceptor {
     targets: Vec<Target>,
     next: usize,
+    limit: u64,
 }
 
 impl Acceptor {
@@ -118,7 +119,12 @@ impl Acceptor {
     /// Panics if `targets` is empty.
     pub fn new(targets: Vec<Target>) -> Acceptor {
         assert!(!targets.is_empty(), "an acceptor needs at least one target");
-        Acceptor { targets, next: 0 }
+        Acceptor { targets, next: 0, limit: u64::MAX }
+    }
+
+    /// Avoids the cores that have `limit` connections.
+    pub fn with_limit(self, limit: u64) -> Acceptor {
+        Acceptor { limit, ..self }
     }
 
     /// Accepts connections until the future is dropped.
@@ -149,13 +155,13 @@ impl Acceptor {
         }
     }
 
-    /// Returns the cores by fewest busy connections, then by fewest open connections, then round-robin.
+    /// Returns the cores by fewest connections beyond the limit, fewest busy ones, fewest open ones, then round-robin.
     fn order(&self) -> Vec<usize> {
         let count = self.targets.len();
         let mut order: Vec<usize> = (0..count).map(|i| (self.next + i) % count).collect();
         order.sort_by_key(|index| {
             let counter = &self.targets[*index].counter;
-            (counter.busy(), counter.open())
+            (counter.open().checked_sub(self.limit), counter.busy(), counter.open())
         });
         order
     }
@@ -179,6 +185,7 @@ mod tests {
         guards[3].set_busy(false);
         guards[4].set_busy(false);
         assert_eq!(acceptor.order(), [2, 1, 0]);
+        assert_eq!(acceptor.with_limit(2).order(), [1, 2, 0]);
         drop(guards);
         assert!(counters.iter().all(|counter| counter.open() == 0 && counter.busy() == 0));
     }

@@ -54,9 +54,11 @@ pub struct ServerConfig {
     /// A stream's quota for unwritten responses, in bytes. Above it, the handler waits. Default: 1 MiB.
     #[default(1 << 20)]
     pub stream_outbound_bytes: u64,
-    /// Maximum connections per core. Further connections are refused immediately. Default: 4096.
+    /// Connections per core from which clients are refused. Default: 4096.
     #[default(4096)]
     pub connections_max: u64,
+    /// Further connections per core for Basalt's own processes, health checks and plain HTTP. Default: 0.
+    pub reserved_connections: u64,
     /// Maximum calls in progress per core. Further calls fail with RESOURCE_EXHAUSTED. Default: 65536.
     #[default(65_536)]
     pub calls_max: u64,

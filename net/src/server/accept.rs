@@ -1,7 +1,7 @@
 //! Connection admission, the TLS handshake and protocol detection.
 //!
 //! ```text
-//!   at the connection limit, or draining ──> refused
+//!   beyond the limit and its reserve, or draining ──> refused
 //!   first byte 0x16 ── TLS configured? ── yes ─> handshake ─> first decrypted bytes ─┐
 //!                                      └─ no ──> closed and logged                   │
 //!   other first byte ─ TLS configured? ── no ───────────────────────────────────────>┴─> HTTP/2 or HTTP/1.1
@@ -10,6 +10,7 @@
 
 use super::connection::{CloseReason, Connection};
 use super::lifecycle::Phase;
+use super::reserve::Provisional;
 use super::sniff::{Sniffed, sniff};
 use super::{OpenConnection, Server};
 use crate::acceptor::ConnectionGuard;
@@ -19,9 +20,12 @@ use crate::tls::{Tls, TlsStream};
 use base::Instant;
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use futures_util::future::{Either, select};
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The frames for a refused connection: empty SETTINGS and GOAWAY. The last byte of the error code is appended.
@@ -46,17 +50,37 @@ enum SetupError {
     Stopped,
 }
 
+/// How a connection was admitted.
+struct Admission {
+    guard: Option<ConnectionGuard>,
+    provisional: Option<Rc<Provisional>>,
+}
+
 impl Server {
     pub(super) async fn serve_guarded<S>(&self, mut stream: S, peer: Option<SocketAddr>, guard: Option<ConnectionGuard>)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let shared = &self.shared;
-        if shared.metrics.connections.get() >= shared.config.connections_max || shared.is_draining() {
+        let excess = shared.metrics.connections.get().checked_sub(shared.config.connections_max);
+        let provisional = excess.and_then(|excess| shared.reserve.admit(excess >= shared.config.reserved_connections));
+        if (excess.is_some() && provisional.is_none()) || shared.is_draining() {
             self.send_refusal(&mut stream).await;
             return;
         }
         let _open = OpenConnection::new(shared);
+        let serving = pin!(self.serve_admitted(stream, peer, Admission { guard, provisional: provisional.clone() }));
+        let Some(provisional) = provisional else { return serving.await };
+        if let Either::Right(_) = select(serving, pin!(provisional.expired())).await {
+            add(&shared.metrics.connections_refused_total, 1);
+        }
+    }
+
+    async fn serve_admitted<S>(&self, mut stream: S, peer: Option<SocketAddr>, admission: Admission)
+    where
+        S: AsyncRead + AsyncWrite + Unpin + 'static,
+    {
+        let shared = &self.shared;
         let deadline = executor::now() + shared.config.handshake_timeout;
         let Ok(first) = self.setup_step(deadline, sniff(&mut stream)).await else {
             return;
@@ -66,14 +90,14 @@ impl Server {
             // Boxed, so that the large TLS future does not enlarge the tasks of plaintext servers.
             (Sniffed::Tls(bytes), Some(tls)) => {
                 if let Some((stream, first)) = Box::pin(self.accept_tls(stream, bytes, tls, peer, deadline)).await {
-                    Box::pin(self.serve_http(stream, first, peer, guard)).await;
+                    Box::pin(self.serve_http(stream, first, peer, admission)).await;
                 }
             }
             (Sniffed::Tls(_), None) => {
                 self.record_tls_refusal(peer, &"the client uses TLS, but no certificates are configured")
             }
             (_, Some(_)) => self.record_tls_refusal(peer, &"client rejected: it does not speak TLS, which is required"),
-            (first, None) => self.serve_http(stream, first, peer, guard).await,
+            (first, None) => self.serve_http(stream, first, peer, admission).await,
         }
     }
 
@@ -116,14 +140,15 @@ impl Server {
         }
     }
 
-    async fn serve_http<S>(&self, stream: S, first: Sniffed, peer: Option<SocketAddr>, guard: Option<ConnectionGuard>)
+    async fn serve_http<S>(&self, stream: S, first: Sniffed, peer: Option<SocketAddr>, admission: Admission)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let (config, lifecycle) = (&self.shared.config, &self.shared.lifecycle);
         match first {
             Sniffed::Http2(bytes) => {
-                let connection = Connection::new(stream, bytes, peer, guard, &self.shared);
+                let connection = Connection::new(stream, bytes, peer, admission.guard, &self.shared);
+                admission.provisional.into_iter().for_each(|provisional| connection.restrict(provisional));
                 let socket = connection.socket();
                 let reason = connection.await;
                 if reason == CloseReason::Graceful

@@ -86,6 +86,7 @@ impl Call {
             return Call::start_plain(request, respond, handler, shared);
         }
         add(&shared.metrics().requests_total, 1);
+        let is_allowed = shared.provisional.get().is_none_or(|provisional| provisional.allows(&request));
         let (parts, body) = request.into_parts();
         if let Some(rejection) = rejection {
             add(&shared.metrics().errors_total, 1);
@@ -93,6 +94,11 @@ impl Call {
             return None;
         }
         let writer = Writer::new(respond, headers::accepts_gzip(&parts.headers), shared);
+        if !is_allowed {
+            add(&shared.metrics().refused_total, 1);
+            writer.finish(Err(Status::unavailable("the server has too many connections; see max-connections")));
+            return None;
+        }
         match Call::start(parts, body, arrived, shared, writer) {
             Ok(call) => Some(call),
             Err((writer, status)) => {

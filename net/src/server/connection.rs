@@ -139,6 +139,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
     }
 
+    /// Restricts the calls of a connection that was accepted beyond the limit.
+    pub(super) fn restrict(&self, provisional: Rc<super::reserve::Provisional>) {
+        self.shared.provisional.get_or_init(|| provisional);
+    }
+
     /// Returns a handle for recovering the socket after the connection has closed.
     pub(crate) fn socket(&self) -> SocketHandle<S> {
         self.socket.clone()

@@ -11,6 +11,7 @@ pub(crate) mod plain;
 mod plain_call;
 mod reader;
 mod refusal_log;
+mod reserve;
 mod router;
 mod shared;
 mod sniff;
@@ -59,6 +60,7 @@ impl Server {
                 http,
                 metrics,
                 memory,
+                reserve: Default::default(),
                 refusals: Cell::new(0),
                 refusal_log: RefusalLog::default(),
                 lifecycle: Lifecycle::default(),

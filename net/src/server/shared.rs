@@ -6,7 +6,7 @@ use crate::metrics::{NetMetrics, add, sub};
 use crate::server::plain::HttpHandler;
 use crate::server::router::Router;
 use base::Instant;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -24,6 +24,7 @@ pub(crate) struct CoreShared {
     pub(crate) memory: Rc<CoreMemory>,
     /// The number of refused connections that are still open, so that their clients can read the refusal.
     pub(crate) refusals: Cell<u64>,
+    pub(crate) reserve: super::reserve::Reserve,
     pub(crate) refusal_log: RefusalLog,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) connection_wakers: RefCell<Vec<Weak<ConnectionWaker>>>,
@@ -71,6 +72,8 @@ pub(crate) struct ConnectionShared {
     pub(crate) finished_calls: Cell<u64>,
     /// The number of plain HTTP requests whose handlers are running.
     pub(crate) plain_handlers: Cell<u64>,
+    /// Set if the connection was accepted beyond the limit.
+    pub(crate) provisional: OnceCell<Rc<super::reserve::Provisional>>,
 }
 
 impl ConnectionShared {
@@ -83,6 +86,7 @@ impl ConnectionShared {
             next_deadline: Cell::new(None),
             finished_calls: Cell::new(0),
             plain_handlers: Cell::new(0),
+            provisional: OnceCell::new(),
         })
     }
 

@@ -397,6 +397,20 @@ fn connections_over_the_limit_get_goaway() {
 }
 
 #[test]
+fn a_client_in_the_reserve_is_told_why_and_disconnected() {
+    let config = ServerConfig { connections_max: 1, reserved_connections: 1, ..ServerConfig::default() };
+    on_plain(config, async |server, client| {
+        client.call("/test.Test/Echo", "x").await.expect("a response");
+        let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).expect("an address");
+        let other = Client(tonic::client::Grpc::new(endpoint.connect_lazy()));
+        let error = other.call("/test.Test/Echo", "x").await.expect_err("over the limit");
+        assert!(error.code() == Code::Unavailable && error.message().contains("max-connections"), "{error}");
+        server.wait_for("connections", |open| open == 1);
+        client.call("/test.Test/Echo", "x").await.expect("the first connection still works");
+    });
+}
+
+#[test]
 fn a_draining_server_finishes_calls_in_progress() {
     on_each(ServerConfig::default(), async |server, client| {
         let sleeping = {
