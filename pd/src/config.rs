@@ -67,6 +67,9 @@ pub struct PdConfig {
     /// The maximum size of the keys and values that clients store in PD's memory (`quota-backend-bytes`).
     #[default(256 << 20)]
     pub quota_backend_bytes: usize,
+    /// The number of regions from which new ones are refused.
+    #[default(1_000_000)]
+    pub regions_max: usize,
     /// Journal settings.
     pub journal: JournalConfig,
     /// Server limits and certificates. With certificates the port accepts only TLS.

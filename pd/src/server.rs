@@ -183,10 +183,14 @@ pub async fn run(config: PdConfig) -> Result<(), PdError> {
 async fn accept(listener: TcpListener, server: Server) {
     // Cancelling this task cancels the connections too.
     let mut connections = scopeguard::guard(Vec::<Task<()>>::new(), |tasks| tasks.into_iter().for_each(Task::cancel));
+    let mut prune_at = 0;
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                connections.retain(|connection| !connection.is_done());
+                if connections.len() >= prune_at {
+                    connections.retain(|connection| !connection.is_done());
+                    prune_at = 2 * connections.len();
+                }
                 let server = server.clone();
                 connections.push(executor::spawn_local(Class::Foreground, async move { server.serve(stream).await }));
             }

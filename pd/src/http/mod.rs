@@ -113,7 +113,7 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["region", "id", id] => regions::by_id(leader_state, id),
         ["region", "id", id, rest @ ..] => region_labels::of_region(leader_state, id, rest).await,
         ["region", "key", key] => regions::by_key(leader_state, key, query),
-        ["stats", "region"] => regions::stats(leader_state, query),
+        ["stats", "region"] => regions::stats(leader_state, query).await,
         ["hotspot", rest @ ..] => hot::get(leader_state, rest, query),
         ["operators"] => operators::list(leader_state, query),
         ["operators", "records"] => operators::records(leader_state),

@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Regions serialized between two yields to other tasks.
+/// Regions visited or serialized between two yields to other tasks.
 const YIELD_EVERY: usize = 256;
 /// Default limit of lists by key or by rank, as in PD.
 const LIST_DEFAULT: i64 = 16;
@@ -30,18 +30,18 @@ const REGION_MAX_MIB: u64 = 384;
 
 pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     let regions: Vec<Rc<Region>> = {
-        let region_tree = leader_state.regions.tree();
+        let region_tree = leader_state.regions.tree().clone();
         match path {
-            [] => region_tree.iter().cloned().collect(),
+            [] => select(region_tree.iter(), |_| true).await,
             ["key"] => {
                 let (start, end) = key_range(query, "key")?;
-                region_tree.scan(&start, &end).take(range_limit(query)?).cloned().collect()
+                select(region_tree.scan(&start, &end).take(range_limit(query)?), |_| true).await
             }
             ["store", id] => {
                 let (id, kind) = (parse_id(id)?, query.text("type").unwrap_or("all"));
                 let is_on_store =
-                    |region: &&Rc<Region>| peer_on(region, id).is_some_and(|peer| peer_has_type(region, peer, kind));
-                region_tree.iter().filter(is_on_store).cloned().collect()
+                    |region: &Region| peer_on(region, id).is_some_and(|peer| peer_has_type(region, peer, kind));
+                select(region_tree.iter(), is_on_store).await
             }
             ["keyspace", "id", id] => {
                 let id = u32::try_from(parse_id(id)?).ok().filter(|id| leader_state.peek().keyspace(*id).is_some());
@@ -50,24 +50,24 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
                 // One region can overlap both ranges.
                 let is_new = |region: &&Rc<Region>| std::mem::replace(&mut last, region.meta.id) != region.meta.id;
                 let regions = bounds.iter().flat_map(|[start, end]| region_tree.scan(start, end)).filter(is_new);
-                regions.take(range_limit(query)?).cloned().collect()
+                select(regions.take(range_limit(query)?), |_| true).await
             }
             ["sibling", id] => {
                 let region = region_tree.by_id(parse_id(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
                 let before = region_tree.before_key(&region.meta.start_key);
                 before.into_iter().chain(region_tree.after(region)).cloned().collect()
             }
-            ["check", "hist-size"] => return histogram(&region_tree, query, Region::size_mib, 1),
+            ["check", "hist-size"] => return histogram(&region_tree, query, Region::size_mib, 1).await,
             ["check", "hist-keys"] => {
-                return histogram(&region_tree, query, |region| region.approximate_keys, HISTOGRAM_KEYS_MIN);
+                return histogram(&region_tree, query, |region| region.approximate_keys, HISTOGRAM_KEYS_MIN).await;
             }
             ["check", name] => {
-                let (check, scheduler) = (check(name).ok_or_else(Failure::not_found)?, leader_state.scheduler());
-                region_tree.iter().filter(|region| check(&scheduler, region)).cloned().collect()
+                let check = check(name).ok_or_else(Failure::not_found)?;
+                select(region_tree.iter(), |region| check(&leader_state.scheduler(), region)).await
             }
             ["count"] => return ok(json!({ "count": region_tree.len(), "regions": null })),
-            ["range-holes"] => return holes(&region_tree),
-            [by] => top(&region_tree, rank(by).ok_or_else(Failure::not_found)?, limit(query)?),
+            ["range-holes"] => return holes(&region_tree).await,
+            [by] => top(&region_tree, rank(by).ok_or_else(Failure::not_found)?, limit(query)?).await,
             _ => return Err(Failure::not_found()),
         }
     };
@@ -83,6 +83,25 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
     }
     body.push_str("]}");
     Ok(HttpResponse::json(200, body))
+}
+
+/// Calls `visit` for each region, and lets other tasks run in between.
+async fn visit_all<'a>(regions: impl Iterator<Item = &'a Rc<Region>>, mut visit: impl FnMut(&Rc<Region>)) {
+    for (count, region) in (1_usize..).zip(regions) {
+        visit(region);
+        if count.is_multiple_of(YIELD_EVERY) {
+            executor::yield_now().await;
+        }
+    }
+}
+
+async fn select<'a>(
+    regions: impl Iterator<Item = &'a Rc<Region>>,
+    is_wanted: impl Fn(&Region) -> bool,
+) -> Vec<Rc<Region>> {
+    let mut selected = Vec::new();
+    visit_all(regions, |region| selected.extend(is_wanted(region).then(|| Rc::clone(region)))).await;
+    selected
 }
 
 /// Returns the range from the parameter `start` to the parameter `end_key`.
@@ -120,9 +139,10 @@ fn rank(by: &str) -> Option<fn(&Region) -> u64> {
 }
 
 /// Returns the `limit` highest-ranked regions in descending order. Only those regions are sorted.
-fn top(region_tree: &RegionTree, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Region>> {
+async fn top(region_tree: &RegionTree, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Region>> {
     let limit = usize::try_from(limit).unwrap_or(0).min(TOP_MAX);
-    let mut ranked: Vec<_> = region_tree.iter().map(|region| (Reverse(rank(region)), region.meta.id)).collect();
+    let mut ranked = Vec::with_capacity(region_tree.len());
+    visit_all(region_tree.iter(), |region| ranked.push((Reverse(rank(region)), region.meta.id))).await;
     if limit < ranked.len() {
         ranked.select_nth_unstable(limit);
         ranked.truncate(limit);
@@ -132,9 +152,16 @@ fn top(region_tree: &RegionTree, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc
 }
 
 /// `/regions/range-holes`: the key ranges that no known region covers.
-fn holes(region_tree: &RegionTree) -> Reply {
-    let holes: Vec<_> =
-        region_tree.holes().iter().map(|hole| [&hole.start, &hole.end].map(hex::encode_upper)).collect();
+async fn holes(region_tree: &RegionTree) -> Reply {
+    // The end of the last region; `None` if it is unbounded.
+    let (mut covered, mut holes) = (Some(Bytes::new()), Vec::new());
+    visit_all(region_tree.iter(), |region| {
+        let start = covered.take().filter(|covered| *covered != region.meta.start_key);
+        holes.extend(start.map(|start| [&start, &region.meta.start_key].map(hex::encode_upper)));
+        covered = Some(region.meta.end_key.clone()).filter(|end| !end.is_empty());
+    })
+    .await;
+    holes.extend(covered.map(|start| [hex::encode_upper(start), String::new()]));
     ok(json!(holes))
 }
 
@@ -177,11 +204,11 @@ fn keyspace_bounds(id: u32) -> [[Vec<u8>; 2]; 2] {
 }
 
 /// Counts regions by `metric`. `bound=` sets the bucket width.
-fn histogram(region_tree: &RegionTree, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Reply {
+async fn histogram(region_tree: &RegionTree, query: &Query, metric: fn(&Region) -> u64, min_width: u64) -> Reply {
     let bound =
         query.text("bound").map_or(Ok(min_width), str::parse::<u64>).map_err(Failure::bad_request)?.max(min_width);
     let mut buckets: BTreeMap<u64, u64> = BTreeMap::new();
-    region_tree.iter().for_each(|region| *buckets.entry(metric(region) / bound).or_default() += 1);
+    visit_all(region_tree.iter(), |region| *buckets.entry(metric(region) / bound).or_default() += 1).await;
     let bucket = |(index, count)| json!({ "start": index * bound, "end": index * bound + (bound - 1), "count": count });
     ok(buckets.into_iter().map(bucket).collect())
 }
@@ -209,12 +236,13 @@ pub(super) fn by_key(leader_state: &LeaderState, key: &str, query: &Query) -> Re
 }
 
 /// `/stats/region`: totals over a key range.
-pub(super) fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
+pub(super) async fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
     let (start, end) = key_range(query, "start_key")?;
     let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
     // Per store: the number of leaders and of peers, their sizes in MiB, and their key counts, in that order.
     let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
-    for region in leader_state.regions.tree().scan(&start, &end) {
+    let region_tree = leader_state.regions.tree().clone();
+    visit_all(region_tree.scan(&start, &end), |region| {
         count += 1;
         empty += u64::from(region.size_mib() <= 1);
         size += region.size_mib();
@@ -230,7 +258,8 @@ pub(super) fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
                 sums[4] += region.approximate_keys;
             }
         }
-    }
+    })
+    .await;
     let column = |index: usize| -> BTreeMap<String, u64> {
         by_store.iter().map(|(store, sums)| (store.to_string(), sums[index])).collect()
     };

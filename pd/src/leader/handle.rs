@@ -80,7 +80,7 @@ impl LeaderState {
     /// Creates the leader's state. All of `state` must be committed, except for the changes that `State::take_changes`
     /// has yet to return.
     pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: MemberContext) -> LeaderState {
-        let regions = Regions::resume(&mut state);
+        let regions = Regions::resume(&mut state, config.regions_max);
         state.init_resource_groups();
         let tso = TsoAllocator::resume(state.timestamp_bound());
         tso.withhold(state.is_awaiting_store());

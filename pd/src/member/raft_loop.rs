@@ -42,6 +42,7 @@ impl Member {
         self.end_term();
         self.stopped.set(true);
         self.changed.raise();
+        self.journal.wait_for_checkpoint().await;
         outcome
     }
 
@@ -222,7 +223,12 @@ impl Member {
             Some(Write::Record(record)) => {
                 add(&self.metrics.journal_records_total, 1);
                 add(&self.metrics.journal_bytes_total, record.len() as u64);
-                Some(InFlightWrite { done: self.journal.append(record), is_raft_write: true })
+                if self.journal.needs_file(record.len()) {
+                    self.node.borrow_mut().start_file();
+                }
+                let image = self.journal.wants_checkpoint(record.len()).then(|| self.node.borrow_mut().image());
+                add(&self.metrics.journal_images_total, u64::from(image.is_some()));
+                Some(InFlightWrite { done: self.journal.append(record, image), is_raft_write: true })
             }
             Some(Write::Image(image)) => {
                 add(&self.metrics.journal_images_total, 1);

@@ -4,13 +4,17 @@
 //! truncated record cannot reappear. The steps are: create the file, write an image that names it, delete the old
 //! files. A crash in between leaves either obsolete old files or a new file without records.
 //!
+//! A full file is followed by another. Once the files are as large as the image, a *checkpoint* writes a new image in
+//! the background while records continue, and then deletes the files that it covers.
+//!
 //! Each record is synced before the next is written, so only the last record of a file can be torn. An unreadable
 //! record followed by a readable one was acknowledged, and is reported as corruption.
 
 use super::JournalError;
 use super::block::{self, BLOCK, Header, Record};
 use bytes::Bytes;
-use executor::{AlignedBuf, LogFile, LogSync};
+use executor::{AlignedBuf, Class, LogFile, LogSync, Task};
+use pd_core::state::Image;
 use proto::rpc::LocalFuture;
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -24,7 +28,7 @@ const COUNTER_MAX: u64 = u64::MAX / 2;
 /// Configuration of the journal.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct JournalConfig {
-    /// The size of a journal file; an image is written when it is full. Under load a TSO upper bound and its seal take
+    /// The size of a journal file. Under load a TSO upper bound and its seal take
     /// 8 KiB every 1.5 s, so 4 MiB last about 13 minutes.
     #[default(4 << 20)]
     pub file_bytes: u64,
@@ -49,12 +53,10 @@ pub struct Recovered {
 /// A durable, append-only journal.
 ///
 /// Calls must not overlap. After an error the outcome of the last call is unknown, and no further write is allowed.
-#[derive(Debug)]
 pub struct FileJournal {
     inner: Rc<Inner>,
 }
 
-#[derive(Debug)]
 struct Inner {
     dir: PathBuf,
     config: JournalConfig,
@@ -70,6 +72,9 @@ struct Inner {
     crc: Cell<u32>,
     /// The newest record is a seal, or the file's first.
     sealed: Cell<bool>,
+    /// The first file after the last image, and that image's size.
+    last_image: Cell<(u64, u64)>,
+    checkpoint: RefCell<Option<Task<()>>>,
 }
 
 impl FileJournal {
@@ -125,23 +130,31 @@ impl FileJournal {
             sequence: Cell::new(sequence),
             crc: Cell::new(0),
             sealed: Cell::new(true),
+            last_image: Cell::default(),
+            checkpoint: RefCell::default(),
         };
         Ok((FileJournal { inner: Rc::new(inner) }, recovered))
     }
 
-    /// Appends `record` and makes it durable.
+    /// Appends `record` and makes it durable. Then starts a checkpoint if there is an `image`, which must include it.
     ///
     /// # Errors
     /// [`JournalError`]; the record may or may not be durable.
-    pub fn append(&self, record: Bytes) -> LocalFuture<Result<(), JournalError>> {
+    pub fn append(&self, record: Bytes, image: Option<Image>) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
             assert!(!record.is_empty(), "an empty record would be a seal");
-            if !inner.has_space(record.len()) {
+            if !inner.fits_in_a_file(record.len()) {
                 return Err(JournalError::TooLarge { len: record.len() });
+            }
+            if !inner.has_space(record.len()) {
+                inner.start_file().await?;
             }
             inner.write(&record).await?;
             inner.sealed.set(false);
+            if let Some(image) = image {
+                inner.start_checkpoint(image);
+            }
             Ok(())
         })
     }
@@ -150,14 +163,37 @@ impl FileJournal {
     ///
     /// # Errors
     /// [`JournalError`]; the image may or may not be durable.
-    pub fn replace(&self, image: Bytes) -> LocalFuture<Result<(), JournalError>> {
+    pub fn replace(&self, image: Image) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
-        Box::pin(async move { inner.replace(&image).await })
+        Box::pin(async move {
+            inner.wait_for_checkpoint().await;
+            let sequence = inner.sequence.get();
+            inner.start_file().await?;
+            inner.write_image(sequence, inner.number.get(), image).await
+        })
     }
 
     /// Returns whether a record of `len` bytes fits. If not, [`FileJournal::replace`] must be called first.
     pub fn has_space(&self, len: usize) -> bool {
-        self.inner.has_space(len)
+        self.inner.fits_in_a_file(len)
+    }
+
+    /// Returns whether a record of `len` bytes would start a new file.
+    pub fn needs_file(&self, len: usize) -> bool {
+        !self.inner.has_space(len)
+    }
+
+    /// Returns whether a record of `len` bytes should come with an image for a checkpoint.
+    pub fn wants_checkpoint(&self, len: usize) -> bool {
+        let (inner, (first, image_bytes)) = (&self.inner, self.inner.last_image.get());
+        self.needs_file(len)
+            && (inner.number.get() + 1 - first).saturating_mul(inner.config.file_bytes) >= image_bytes
+            && inner.checkpoint.borrow().as_ref().is_none_or(Task::is_done)
+    }
+
+    /// Waits until no checkpoint is being written.
+    pub async fn wait_for_checkpoint(&self) {
+        self.inner.wait_for_checkpoint().await;
     }
 
     /// Appends a seal, which marks all earlier records as acknowledged. Call it when the journal goes idle.
@@ -167,7 +203,7 @@ impl FileJournal {
     pub fn seal(&self) -> LocalFuture<Result<(), JournalError>> {
         let inner = Rc::clone(&self.inner);
         Box::pin(async move {
-            // Keep the last block for a record: a seal must not force a new image.
+            // Keep the last block for a record: a seal must not force a new file.
             if inner.sealed.get() || !inner.has_space(BLOCK) {
                 return Ok(());
             }
@@ -179,6 +215,26 @@ impl FileJournal {
 }
 
 impl Inner {
+    fn fits_in_a_file(&self, len: usize) -> bool {
+        self.file.borrow().is_some() && (BLOCK + block::record_len(len)) as u64 <= self.config.file_bytes
+    }
+
+    fn start_checkpoint(self: &Rc<Self>, image: Image) {
+        let (inner, sequence, number) = (Rc::clone(self), self.sequence.get(), self.number.get());
+        self.checkpoint.replace(Some(executor::spawn_local(Class::Background, async move {
+            // Either image is complete with the files that remain.
+            if let Err(error) = inner.write_image(sequence, number, image).await {
+                tracing::warn!(%error, "failed to write an image; the journal grows until one succeeds");
+            }
+        })));
+    }
+
+    async fn wait_for_checkpoint(&self) {
+        if let Some(checkpoint) = self.checkpoint.take() {
+            checkpoint.await;
+        }
+    }
+
     fn has_space(&self, len: usize) -> bool {
         self.file.borrow().is_some() && self.end.get() + block::record_len(len) as u64 <= self.config.file_bytes
     }
@@ -204,8 +260,8 @@ impl Inner {
         Ok(())
     }
 
-    async fn replace(&self, image: &[u8]) -> Result<(), JournalError> {
-        let (number, sequence) = (self.number.get() + 1, self.sequence.get());
+    async fn start_file(&self) -> Result<(), JournalError> {
+        let number = self.number.get() + 1;
         let path = self.dir.join(name_of(number));
         // A file with this number can only be left over from a crash before an image named it.
         if executor::fs::exists(&path).await.map_err(io("stat", &path))? {
@@ -221,9 +277,16 @@ impl Inner {
         self.crc.set(0);
         self.write(&[]).await?;
         self.sealed.set(true);
+        Ok(())
+    }
+
+    /// Stores an image of the records up to `sequence`, and deletes the files before `number`.
+    async fn write_image(&self, sequence: u64, number: u64, image: Image) -> Result<(), JournalError> {
         let image_path = self.dir.join(IMAGE);
-        let bytes = block::encode_image(sequence, number, image);
+        let bytes =
+            executor::blocking(Class::Background, move || block::encode_image(sequence, number, &image.encode())).await;
         executor::fs::write_atomic(&image_path, &bytes).await.map_err(io("write", &image_path))?;
+        self.last_image.set((number, bytes.len() as u64));
         let names = executor::fs::read_dir(&self.dir).await.map_err(io("list", &self.dir))?;
         for name in names.iter().filter(|name| number_of(name).is_some_and(|old| old < number)) {
             let path = self.dir.join(name);
@@ -387,7 +450,7 @@ mod tests {
                 let directory = Path::new("/pd");
                 executor::fs::create_dir_all(directory).await.expect("created");
                 executor::fs::write_atomic(directory.join(name), &bytes).await.expect("written");
-                FileJournal::open(directory, JournalConfig::default()).await
+                FileJournal::open(directory, JournalConfig::default()).await.map(|(_, recovered)| recovered)
             };
             let recovered = sim.block_on(node, open, Duration::from_secs(60)).expect("finishes");
             assert!(matches!(recovered, Err(JournalError::Unsupported { .. })), "{recovered:?}");
@@ -403,5 +466,35 @@ mod tests {
             flipped[at] ^= 4;
             assert_eq!(block::decode_image(Bytes::from(flipped)), None, "at {at}");
         }
+    }
+
+    #[test]
+    fn a_large_image_is_rewritten_only_after_as_many_bytes_of_records() {
+        let sim = Sim::new(0, SimConfig::default());
+        let node = sim.add_node("pd", [10, 0, 0, 1].into());
+        sim.start(node, 1, |_| Box::pin(std::future::pending()));
+        let run = async move {
+            let open = || {
+                FileJournal::open(
+                    Path::new("/pd"),
+                    JournalConfig { file_bytes: 8 * BLOCK as u64, ..Default::default() },
+                )
+            };
+            // Each image fills five files, and starts with the number of its last record.
+            let image = |last: u8| Image::from(&vec![last; 39 * BLOCK][..]);
+            let ((journal, _), mut checkpoints) = (open().await.expect("empty"), Vec::new());
+            journal.replace(image(0)).await.expect("written");
+            for number in 1..=100 {
+                let is_due = journal.wants_checkpoint(1);
+                checkpoints.extend(is_due.then_some(number));
+                journal.append(vec![number].into(), is_due.then(|| image(number))).await.expect("written");
+            }
+            journal.wait_for_checkpoint().await;
+            drop(journal);
+            let (_, recovered) = open().await.expect("intact");
+            assert_eq!((checkpoints, recovered.image.expect("an image")[0]), (vec![36, 71], 71));
+            assert_eq!(recovered.records.concat(), Vec::from_iter(72..=100));
+        };
+        sim.block_on(node, run, Duration::from_secs(60)).expect("finishes");
     }
 }

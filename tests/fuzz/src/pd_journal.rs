@@ -52,7 +52,7 @@ pub(crate) fn run(input: &[u8]) -> bool {
             fs::write_atomic(Path::new(DIRECTORY).join(name), &bytes).await.expect("the disk does not fail");
         }
         let (journal, opened) = open().await?;
-        journal.replace(Bytes::from_static(b"image")).await.expect("the disk does not fail");
+        journal.replace(b"image"[..].into()).await.expect("the disk does not fail");
         Some(opened)
     });
     opened.is_some_and(|opened| check(&opened))
@@ -79,7 +79,7 @@ fn check(opened: &Recovered) -> bool {
     };
     let Some(mut node) = stored.and_then(start) else { return false };
     let Some(Write::Image(image)) = node.start_write(|_| false) else { panic!("a member first writes an image") };
-    let reread = match PersistentState::read(Some(&image), &[]) {
+    let reread = match PersistentState::read(Some(&image.encode()), &[]) {
         Ok(reread) => reread,
         // Applying entries may have pushed the index above the largest one that the decoder accepts.
         Err(_) if node.applied().index > u64::MAX / 2 => return false,
@@ -87,8 +87,9 @@ fn check(opened: &Recovered) -> bool {
     };
     assert_eq!(&reread.membership, node.membership());
     assert_eq!(reread.state.image(), node.state().image());
-    assert_eq!(reread.state.regions().count(), node.state().regions().count());
-    reread.state.clone_for_leader().commit(vec![Op::put("key", "value")]);
+    let mut leader = reread.state.clone_for_leader();
+    leader.take_region_tree();
+    leader.commit(vec![Op::put("key", "value")]);
     true
 }
 
@@ -198,7 +199,7 @@ fn histories() -> Vec<Vec<Bytes>> {
         for _ in 0..8 {
             node.poll().expect("its own entries apply");
             match node.start_write(|_| true) {
-                Some(Write::Image(image)) => histories.push(vec![image]),
+                Some(Write::Image(image)) => histories.push(vec![image.encode()]),
                 Some(Write::Record(record)) => histories.last_mut().expect("an image is first").push(record),
                 None => continue,
             }
@@ -228,9 +229,9 @@ fn histories() -> Vec<Vec<Bytes>> {
 /// Writes an image and its records through the journal, and returns the files as a fuzz input.
 async fn seed_with_files(payloads: Vec<Bytes>) -> Vec<u8> {
     let (journal, _) = open().await.expect("an empty directory opens");
-    journal.replace(payloads[0].clone()).await.expect("the disk does not fail");
+    journal.replace(payloads[0][..].into()).await.expect("the disk does not fail");
     for record in &payloads[1..] {
-        journal.append(record.clone()).await.expect("the record fits");
+        journal.append(record.clone(), None).await.expect("the record fits");
     }
     journal.seal().await.expect("the disk does not fail");
     let read = async |name: &str| fs::read(Path::new(DIRECTORY).join(name)).await.expect("the journal wrote it");

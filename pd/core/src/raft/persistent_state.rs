@@ -23,7 +23,7 @@
 use super::log::Log;
 use super::membership::{MemberChange, MemberRecord, MemberRole, Membership};
 use crate::kv::{take_bytes, take_u64};
-use crate::state::{LoadError, State};
+use crate::state::{Image, LoadError, State};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use raftstore::eraftpb::{ConfChangeV2, Entry, EntryType, HardState};
@@ -179,7 +179,7 @@ impl PersistentState {
         Ok((state, membership))
     }
 
-    /// Encodes an image.
+    /// Returns an image.
     pub(super) fn image(
         hard_state: HardState,
         membership: &Membership,
@@ -188,9 +188,8 @@ impl PersistentState {
         applied: LogPosition,
         state: &State,
         stage: Stage,
-    ) -> Bytes {
-        let state = state.image();
-        let mut out = BytesMut::with_capacity(state.len() + 4096);
+    ) -> Image {
+        let mut out = BytesMut::new();
         put_hard_state(&mut out, hard_state);
         out.put_u8(6);
         out.put_u64_le(membership.group);
@@ -215,8 +214,7 @@ impl PersistentState {
         }
         log.entries().for_each(|entry| put_entry(&mut out, entry));
         out.put_u8(5);
-        out.extend_from_slice(&state);
-        out.freeze()
+        state.image_after(out)
     }
 }
 
@@ -323,6 +321,7 @@ mod tests {
             &State::create(ClusterId(9)),
             Stage::Removed,
         )
+        .encode()
     }
 
     #[test]
@@ -362,7 +361,10 @@ mod tests {
     ) -> Result<PersistentState, PersistentStateError> {
         let (log, state) = (Log::new(truncated), State::blank());
         PersistentState::read(
-            Some(&PersistentState::image(initial_hard_state(), membership, 3, &log, applied, &state, Stage::Active)),
+            Some(
+                &PersistentState::image(initial_hard_state(), membership, 3, &log, applied, &state, Stage::Active)
+                    .encode(),
+            ),
             &[],
         )
     }

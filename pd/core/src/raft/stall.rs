@@ -68,6 +68,11 @@ impl StallDetector {
         self.write = Some(PendingWrite { kind, ticks: 0, probed_at: None });
     }
 
+    /// Gives the write in flight the time of an image.
+    pub(super) fn extend_write(&mut self) {
+        self.write.iter_mut().for_each(|write| write.kind.is_image = true);
+    }
+
     pub(super) fn finish_write(&mut self) {
         if let Some(write) = self.write.take().filter(|write| write.kind.has_vote) {
             // Give the other voters twice the duration of this write: one with an equally slow disk may have to finish

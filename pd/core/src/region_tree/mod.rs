@@ -12,21 +12,19 @@ pub use region::{Flow, Region, read_queries, write_queries};
 pub use store_totals::StoreTotals;
 
 use bytes::Bytes;
+use imbl::OrdMap;
 use proto::{metapb, pdpb};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Maximum number of regions. A million take about half a gigabyte.
-const REGIONS_MAX: usize = 1_000_000;
-
-/// All regions, in memory, indexed by id and by start key.
-#[derive(Debug, Default)]
+/// All regions, in memory, indexed by id and by start key. A clone shares them, so its cost does not grow with them.
+#[derive(Clone, Debug, Default)]
 pub struct RegionTree {
-    by_id: BTreeMap<u64, Rc<Region>>,
+    by_id: OrdMap<u64, Rc<Region>>,
     /// Region ids by start key. The ranges never overlap; there may be holes.
-    by_start: BTreeMap<Bytes, u64>,
-    buckets: BTreeMap<u64, Rc<metapb::Buckets>>,
+    by_start: OrdMap<Bytes, u64>,
+    buckets: OrdMap<u64, Rc<metapb::Buckets>>,
     totals: store_totals::ClusterTotals,
+    limit: Option<usize>,
 }
 
 /// Why a region update is rejected.
@@ -37,8 +35,8 @@ pub enum UpdateError {
     Invalid(String),
     #[error("region is stale: region {given} origin {known}")]
     Stale { given: String, known: String },
-    #[error("pd keeps at most {REGIONS_MAX} regions")]
-    Full,
+    #[error("pd keeps at most {0} regions")]
+    Full(usize),
 }
 
 /// The effects of an accepted region update.
@@ -53,14 +51,9 @@ pub struct RegionUpdate {
 }
 
 impl RegionTree {
-    /// Builds the map from persisted metadata. Leaders are unknown until they report.
-    pub fn from_persisted(regions: impl Iterator<Item = metapb::Region>) -> RegionTree {
-        let mut region_tree = RegionTree::default();
-        for meta in regions {
-            // Persisted regions can overlap after a crash between two writes. The newer one wins.
-            let _ = region_tree.update(Region { meta, ..Region::default() });
-        }
-        region_tree
+    /// Refuses new regions while there are `limit` of them.
+    pub fn set_limit(&mut self, limit: usize) {
+        self.limit = Some(limit);
     }
 
     /// Returns the number of regions.
@@ -120,8 +113,8 @@ impl RegionTree {
             if term_behind || region.version() < known.version() || region.conf_ver() < known.conf_ver() {
                 return Err(stale(&region, known));
             }
-        } else if self.by_id.len() >= REGIONS_MAX {
-            return Err(UpdateError::Full);
+        } else if let Some(limit) = self.limit.filter(|limit| self.len() >= *limit) {
+            return Err(UpdateError::Full(limit));
         }
         let changed = known.as_ref().is_none_or(|known| known.meta != region.meta);
         let leaves_hole = overlapped.iter().any(|other| !region.covers(other));

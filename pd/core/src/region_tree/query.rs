@@ -34,7 +34,7 @@ impl RegionTree {
 
     /// Returns the region that contains `key`.
     pub fn by_key(&self, key: &[u8]) -> Option<&Rc<Region>> {
-        let (_, id) = self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let (_, id) = self.by_start.get_prev(key)?;
         self.by_id.get(id).filter(|region| region.contains(key))
     }
 
@@ -52,7 +52,7 @@ impl RegionTree {
     pub fn before_key(&self, key: &[u8]) -> Option<&Rc<Region>> {
         let start = &self.by_key(key)?.meta.start_key;
         let (_, id) =
-            self.by_start.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(start.as_ref()))).next_back()?;
+            self.by_start.range::<_, [u8]>((Bound::Unbounded, Bound::Excluded(start.as_ref()))).next_back()?;
         self.by_id.get(id).filter(|region| region.meta.end_key == *start)
     }
 
@@ -67,26 +67,11 @@ impl RegionTree {
         self.by_start.values().filter_map(|id| self.by_id.get(id))
     }
 
-    /// Returns the ranges that no region covers, in key order.
-    pub fn holes(&self) -> Vec<ScanRange> {
-        let mut holes = Vec::new();
-        // End of the last region seen; `None` if it is unbounded.
-        let mut covered = Some(Bytes::new());
-        for Region { meta, .. } in self.iter().map(Rc::as_ref) {
-            if let Some(start) = covered.filter(|covered| *covered != meta.start_key) {
-                holes.push(ScanRange { start, end: meta.start_key.clone() });
-            }
-            covered = Some(meta.end_key.clone()).filter(|end| !end.is_empty());
-        }
-        holes.extend(covered.map(|start| ScanRange { start, end: Bytes::new() }));
-        holes
-    }
-
     /// Returns the regions that overlap `[start, end)`, in key order. The first one may start before `start`.
     pub fn scan<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = &'a Rc<Region>> {
         let first = self.by_key(start).map_or(start, |region| region.meta.start_key.as_ref());
         self.by_start
-            .range::<[u8], _>((Bound::Included(first), Bound::Unbounded))
+            .range::<_, [u8]>((Bound::Included(first), Bound::Unbounded))
             .filter_map(|(_, id)| self.by_id.get(id))
             .take_while(move |region| end.is_empty() || region.meta.start_key < end)
     }

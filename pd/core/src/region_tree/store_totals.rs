@@ -1,16 +1,19 @@
 //! Per-store totals, updated with each heartbeat so that reading them needs no scan of all regions.
 
 use super::{Region, RegionTree};
-use std::collections::{BTreeMap, BTreeSet};
+use imbl::OrdSet;
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// The totals of one store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreTotals {
-    peers: BTreeSet<u64>,
-    leaders: BTreeSet<u64>,
+    peers: OrdSet<u64>,
+    leaders: OrdSet<u64>,
     /// Peers on the store that still need a snapshot.
     pub pending: u64,
+    /// Peers on the store whose region has no known leader.
+    pub leaderless: u64,
     /// Size of its peers in MiB, as the API shows it. Regions of unknown size count as 0.
     pub region_size_mib: u64,
     /// Size of its leaders in MiB.
@@ -42,15 +45,15 @@ impl StoreTotals {
 
     /// Returns the smallest and the largest id of a region with a peer on the store.
     pub fn bounds(&self) -> Option<(u64, u64)> {
-        Some((*self.peers.first()?, *self.peers.last()?))
+        Some((*self.peers.get_min()?, *self.peers.get_max()?))
     }
 }
 
-fn wrapping_from(ids: &BTreeSet<u64>, from: u64) -> impl Iterator<Item = u64> {
+fn wrapping_from(ids: &OrdSet<u64>, from: u64) -> impl Iterator<Item = u64> {
     ids.range(from..).chain(ids.range(..from)).copied()
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ClusterTotals {
     by_store: BTreeMap<u64, StoreTotals>,
     regions_with_leader: usize,
@@ -62,6 +65,7 @@ impl ClusterTotals {
         for peer in &region.meta.peers {
             let totals = self.by_store.entry(peer.store_id).or_default();
             totals.peers.insert(id);
+            totals.leaderless += u64::from(region.leader.is_none());
             totals.region_size_mib += size;
             totals.load_mib += region.load_mib();
         }
@@ -88,6 +92,7 @@ impl ClusterTotals {
         for peer in &region.meta.peers {
             change(peer.store_id, &|totals| {
                 totals.peers.remove(&id);
+                totals.leaderless -= u64::from(region.leader.is_none());
                 totals.region_size_mib -= size;
                 totals.load_mib -= region.load_mib();
             });

@@ -12,6 +12,7 @@ mod ids;
 mod keys;
 mod keyspace;
 mod recovery;
+mod regions;
 mod resource_group;
 mod store_starts;
 mod unsafe_recovery;
@@ -22,6 +23,7 @@ pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, NULL_KEYSP
 pub use keys::{CLUSTER_ID, Keys};
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError};
 pub use recovery::{RECOVERY_BARRIER, RecoveryError};
+pub use regions::Image;
 pub use resource_group::{CONTROLLER_KEY, ResourceGroupError, token_bucket};
 pub use store_starts::{STORE_START, StoreStart};
 pub use version::Version;
@@ -31,7 +33,6 @@ use base::{ClusterId, UnixTime};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use proto::metapb;
-use std::collections::BTreeMap;
 
 /// PD's replicated state.
 #[derive(Debug)]
@@ -39,7 +40,7 @@ pub struct State {
     cluster_id: ClusterId,
     keys: Keys,
     space: KeySpace,
-    regions: BTreeMap<u64, Bytes>,
+    regions: regions::StoredRegions,
     leases: Leases,
     ids: ids::Window,
     keyspace_ids: ids::Window,
@@ -104,7 +105,7 @@ impl State {
 
     /// Returns a copy on which a leader can run commands. Id allocation resumes after the reserved windows.
     ///
-    /// This copies the map but shares its keys and values.
+    /// This copies the key-value map, but shares its keys and values, and the regions.
     pub fn clone_for_leader(&self) -> State {
         let window = |key: &[u8]| ids::Window::resume(self.get_u64(key).unwrap_or(0));
         State {
@@ -124,7 +125,7 @@ impl State {
             cluster_id,
             keys: Keys::new(cluster_id),
             space: KeySpace::default(),
-            regions: BTreeMap::new(),
+            regions: Default::default(),
             leases: Leases::default(),
             ids: ids::Window::resume(0),
             keyspace_ids: ids::Window::resume(0),
@@ -134,15 +135,17 @@ impl State {
 
     /// Encodes a full copy of the state, with the key history, as one batch of changes.
     pub fn image(&self) -> Bytes {
-        let mut image = BytesMut::with_capacity(self.space.bytes() + 64 * self.space.len());
+        self.image_after(BytesMut::new()).encode()
+    }
+
+    /// Returns an image that starts with the given bytes, and continues like [`State::image`].
+    pub(crate) fn image_after(&self, mut image: BytesMut) -> Image {
+        image.reserve(self.space.bytes() + 64 * self.space.len());
         self.space.to_changes().for_each(|change| change.encode(&mut image));
         for (id, ttl) in self.leases.iter() {
             Change::PutLease { id, ttl }.encode(&mut image);
         }
-        for (id, meta) in &self.regions {
-            Change::PutRegion { id: *id, meta: meta.clone() }.encode(&mut image);
-        }
-        image.freeze()
+        Image { head: image, regions: self.regions.encoded.clone() }
     }
 
     /// Takes the changes since the last call, in order.
@@ -206,24 +209,16 @@ impl State {
     /// Stores a region's metadata.
     pub fn put_region(&mut self, meta: &metapb::Region) {
         let (id, meta) = (meta.id, Bytes::from(meta.encode_to_vec()));
-        if self.regions.get(&id) != Some(&meta) {
+        if self.regions.encoded.get(&id) != Some(&meta) {
             self.record(Change::PutRegion { id, meta });
         }
     }
 
     /// Deletes a region's metadata.
     pub fn drop_region(&mut self, id: u64) {
-        if self.regions.contains_key(&id) {
+        if self.regions.encoded.contains_key(&id) {
             self.record(Change::DropRegion { id });
         }
-    }
-
-    /// Returns the metadata of all stored regions.
-    pub fn regions(&self) -> impl Iterator<Item = metapb::Region> {
-        self.regions.values().map(|meta| {
-            metapb::Region::decode(meta.clone())
-                .expect("stored metadata was validated on load or encoded by put_region")
-        })
     }
 
     /// Returns the persisted TSO upper bound in Unix milliseconds; 0 in a new cluster.
@@ -254,8 +249,8 @@ impl State {
 
     fn apply(&mut self, change: &Change) {
         match change {
-            Change::PutRegion { id, meta } => _ = self.regions.insert(*id, meta.clone()),
-            Change::DropRegion { id } => _ = self.regions.remove(id),
+            Change::PutRegion { id, meta } => self.regions.put(*id, meta),
+            Change::DropRegion { id } => self.regions.remove(*id),
             Change::PutLease { id, ttl } => self.leases.insert(*id, *ttl),
             Change::DropLease { id } => _ = self.leases.remove(*id),
             Change::Put { .. } | Change::Delete { .. } | Change::Revision(_) => self.space.apply(change),

@@ -84,7 +84,7 @@ impl World {
             ["restart"] => {
                 let image = self.state.image();
                 self.state = State::load([&image]).expect("an image loads");
-                self.region_tree = RegionTree::from_persisted(self.state.regions());
+                self.region_tree = self.state.take_region_tree();
                 "ok".into()
             }
             ["bootstrap"] => {

@@ -30,11 +30,10 @@ pub(crate) struct Regions {
 }
 
 impl Regions {
-    /// Loads the stored regions, and deletes those that newer ones overlap.
-    pub(super) fn resume(state: &mut State) -> Regions {
-        let tree = RegionTree::from_persisted(state.regions());
-        let outdated = state.regions().map(|region| region.id).filter(|id| tree.by_id(*id).is_none());
-        outdated.collect::<Vec<_>>().into_iter().for_each(|id| state.drop_region(id));
+    /// Takes the stored regions, and deletes those that newer ones overlap.
+    pub(super) fn resume(state: &mut State, limit: usize) -> Regions {
+        let mut tree = state.take_region_tree();
+        tree.set_limit(limit);
         let resolved_ts = RefCell::new(ResolvedTsTracker::resume(state.min_resolved_ts()));
         Regions { tree: RefCell::new(tree), health: Cell::new(None), resolved_ts, lookups: PendingLookups::new() }
     }

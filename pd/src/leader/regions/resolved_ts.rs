@@ -110,17 +110,11 @@ pub(crate) fn resolved_ts_by_store(leader_state: &LeaderState) -> BTreeMap<u64, 
 }
 
 /// Returns the stores that lead a region or may lead one.
-///
-/// Scans all regions while any leader is unknown.
 fn resolving_stores(leader_state: &LeaderState) -> BTreeSet<u64> {
     let region_tree = leader_state.regions.tree();
-    let mut candidates = BTreeSet::new();
-    if region_tree.regions_with_leader() < region_tree.len() {
-        let leaderless = region_tree.iter().filter(|region| region.leader.is_none());
-        candidates.extend(leaderless.flat_map(|region| &region.meta.peers).map(|peer| peer.store_id));
-    }
-    let has_leaders = |store: &u64| region_tree.store_totals(*store).is_some_and(|totals| totals.leaders() > 0);
+    let may_lead =
+        |store: &u64| region_tree.store_totals(*store).is_some_and(|totals| totals.leaders() + totals.leaderless > 0);
     let stores =
         leader_state.peek().stores().into_iter().filter(|store| store.state() != metapb::StoreState::Tombstone);
-    stores.map(|store| store.id).filter(|store| has_leaders(store) || candidates.contains(store)).collect()
+    stores.map(|store| store.id).filter(may_lead).collect()
 }

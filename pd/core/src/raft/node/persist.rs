@@ -6,6 +6,7 @@
 use super::{Node, Output};
 use crate::raft::stall::WriteKind;
 use crate::raft::{PersistentState, persistent_state};
+use crate::state::Image;
 use bytes::{Bytes, BytesMut};
 use raftstore::Input;
 use raftstore::eraftpb::{Entry, HardState, Message};
@@ -19,7 +20,7 @@ pub enum Write {
     /// A record to append to the journal.
     Record(Bytes),
     /// An image that replaces the whole journal.
-    Image(Bytes),
+    Image(Image),
 }
 
 /// Raft state accumulated for the next write.
@@ -99,7 +100,9 @@ impl Node {
         Some(Write::Image(self.image()))
     }
 
-    fn image(&mut self) -> Bytes {
+    /// Returns an image of all that [`Node::start_write`] has returned, and truncates the log. Call it right after that.
+    pub fn image(&mut self) -> Image {
+        assert!(self.pending.is_empty(), "an image must not include state that a later record repeats");
         let keep = if self.is_alone() { 0 } else { self.config.keep_bytes };
         let to = self.log.truncation_point(self.applied.index, keep);
         self.log.truncate(to);
@@ -107,6 +110,11 @@ impl Node {
         let commit = self.peer.committed().min(self.log.last_index());
         let hard_state = HardState { commit, ..self.hard_state };
         PersistentState::image(hard_state, &self.membership, self.id, &self.log, self.applied, &self.state, self.stage)
+    }
+
+    /// Reports that the record in flight starts a new file, which takes several syncs.
+    pub fn start_file(&mut self) {
+        self.stall.extend_write();
     }
 
     /// Reports that the journal has started to write a seal, which delays the next write.

@@ -515,7 +515,7 @@ impl World {
         match write {
             Write::Record(record) => slot.disk.records.push(record),
             Write::Image(image) => {
-                slot.disk.image = Some(image);
+                slot.disk.image = Some(image.encode());
                 slot.disk.records.clear();
             }
         }
