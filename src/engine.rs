@@ -52,6 +52,7 @@ impl RocksSource {
                 memtable_bytes_max: defaults.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
                 reads_page_cache: true,
+                partition_above_bytes: sizing.block_cache_bytes / sizing.cores as u64,
             },
             unix_seconds,
         }

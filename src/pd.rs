@@ -32,11 +32,9 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
 
 fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Result<()> {
     executor::LogFile::allow_buffered(args.allow_buffered);
-    // Raise the open file limit: each client connection takes a descriptor.
-    executor::raise_open_files_limit();
     let io = executor::preflight(args.io, Some(&member.server.data_dir))?;
     let config = pd::PdConfig {
-        server: net::ServerConfig { tls: member.shared.tls().load()?, ..Default::default() },
+        server: net::ServerConfig { tls: member.shared.tls().load()?, ..member.server.server.clone() },
         process: Some(member.process(log_filter)),
         force_new_cluster: args.force_new_cluster,
         ..member.server.clone()

@@ -71,6 +71,7 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
         balance: Default::default(),
         seed: 0,
     };
+    engine::rocks::limit_open_ssts(sizing.open_ssts);
     let source = Arc::new(RocksSource::new(config, &sizing));
     let node = Node::new(node_config, source, io, print_ready);
     let main_node = node.clone();

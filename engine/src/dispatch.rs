@@ -11,7 +11,7 @@ use super::rocks::RocksEngine;
 use super::sim::SimEngine;
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
-    ExternalSstInfo, GcContext, IngestMode, ScrubCursor, SstFile, Tier, TtlFilter, WriteError, WriteMode,
+    ExternalSstInfo, GcContext, IngestMode, ScrubCursor, SstBuilder, SstFile, Tier, TtlFilter, WriteError, WriteMode,
 };
 
 /// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
@@ -96,8 +96,19 @@ impl Engine {
         I: IntoIterator<Item = (B, B)>,
         B: AsRef<[u8]>,
     {
+        let mut builder = self.start_sst(cf, path)?;
+        builder.append(entries)?;
+        builder.finish()
+    }
+
+    /// Starts a new SST at `path`, with the options of `cf`. An existing file is removed first. Blocks.
+    pub fn start_sst(&self, cf: Cf, path: &Path) -> Result<SstBuilder, EngineError> {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.build_sst(cf, path, entries))
+        match self {
+            Engine::Rocks(engine) => engine.start_sst(cf, path).map(SstBuilder::rocks),
+            Engine::Sim(engine) => engine.start_sst(path).map(|()| SstBuilder::sim(engine.clone(), path)),
+            Engine::Hooked(hook) => hook.engine().start_sst(cf, path),
+        }
     }
 
     /// Lists the external files in `dir`, including what a crash left behind. A missing directory is empty. Blocks.

@@ -10,7 +10,7 @@ pub trait EngineHook: Send + Sync {
     /// Runs in place of [`Engine::write`].
     fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError>;
 
-    /// Runs before [`Engine::flush`], [`Engine::build_sst`], [`Engine::remove_external_sst`], [`Engine::ingest`],
+    /// Runs before [`Engine::flush`], [`Engine::start_sst`], [`Engine::remove_external_sst`], [`Engine::ingest`],
     /// [`Engine::append_external_file`], [`Engine::delete_files_in_range`], `Engine::drop_sst_files` and
     /// [`Engine::close`]. An error fails the call before it reaches the engine.
     fn before_durable_change(&self) -> Result<(), EngineError>;

@@ -30,6 +30,7 @@ pub mod sim;
 mod snapshot;
 mod sort;
 mod sst;
+mod sst_builder;
 mod ttl;
 mod view;
 
@@ -46,6 +47,7 @@ pub use safe_points::SafePoints;
 pub use snapshot::EngineSnapshot;
 pub use sort::sort_batch;
 pub use sst::{CorruptionReports, ScrubCursor, SstFile};
+pub use sst_builder::SstBuilder;
 pub use ttl::{RawFormat, TtlDecision, TtlFilter};
 pub use view::{RegionCursor, RegionView};
 
@@ -147,7 +149,7 @@ pub struct EngineStats {
 }
 
 /// Describes an SST that [`Engine::build_sst`] wrote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ExternalSstInfo {
     /// Entries in the file.
     pub entries: u64,

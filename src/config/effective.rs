@@ -16,6 +16,9 @@ impl Config {
             stream_window_size: sizing.server.stream_window_bytes.into(),
             background_jobs: Some(sizing.background_jobs),
             backup_threads: Some(sizing.shard.backup.threads as u64),
+            scrub_bytes_per_second: self
+                .scrub_bytes_per_second
+                .or(Some(shard::MaintenanceConfig::default().scrub_bytes_per_second)),
             block_cache: Some(sizing.block_cache_bytes),
             enable_ttl: self.enable_ttl || self.api_version == 2,
             max_key_size: sizing.shard.key_bytes_max as u64,

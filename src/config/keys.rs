@@ -349,14 +349,18 @@ keys! {
     /// one in eight, at least 2 and at most 4.
     #[key("basalt.raft-connections", "integer")]
     raft_connections: u64 = 0,
+    /// Open connections from which clients are refused, rounded up to a multiple of the cores. Other nodes and health
+    /// checks have a reserve. 0 derives it from the memory budget and the limit of open files.
+    #[key("basalt.max-connections", "integer")]
+    max_connections: u64 = 0,
     /// Limit on the Raft log writes of all cores together. Writes above 128 KiB are exempt, and none waits for more than
     /// 50 ms. With 0, the node sets a limit only while its writes queue at the disk.
     #[key("basalt.log-writes-per-second", "integer")]
     log_writes_per_second: u64 = 0,
-    /// Read rate per node of the background verification of SST checksums. 0 disables it. At the default rate, a pass
-    /// over 2 TB takes three days.
+    /// Read rate per node of the background verification of SST checksums. 0 disables it. Default: what a pass
+    /// within `basalt.scrub-interval` needs, and at least 8 MiB.
     #[key("basalt.scrub-max-bytes-per-sec", "size")]
-    scrub_bytes_per_second: u64 = MaintenanceConfig::default().scrub_bytes_per_second,
+    scrub_bytes_per_second: Option<u64> = None,
     /// Interval between two verification passes; at least 1 s.
     #[key("basalt.scrub-interval", "duration")]
     scrub_interval: Duration = MaintenanceConfig::default().scrub_interval,
@@ -378,7 +382,8 @@ keys! {
     /// Interval at which a node fetches the GC safe point from PD; at least 100 ms.
     #[key("basalt.gc-poll-interval", "duration")]
     gc_poll_interval: Duration = GcConfig::default().poll_interval,
-    /// Bandwidth limit per node for the reads and deletes of GC and size checks; at least 1 MiB, or 0 for no limit.
+    /// Bandwidth limit per node for the reads and deletes of GC, and again for size checks; at least 1 MiB, or 0 for no
+    /// limit.
     #[key("basalt.gc-io-max-bytes-per-sec", "size")]
     gc_bytes_per_second: u64 = GcConfig::default().bytes_per_second,
 }

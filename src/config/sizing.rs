@@ -9,6 +9,7 @@ use raftlog::{ENTRY_BYTES_MAX, LogConfig};
 use server::MemoryBudget;
 use shard::{ApiMode, GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig};
 
+use super::connections::ConnectionRoom;
 use super::machine::IDLE_CORE_BYTES;
 use super::values::format_size;
 use super::{Config, GrpcCompression, LogSyncMode, Machine};
@@ -24,7 +25,7 @@ const ENTRY_COPIES: u64 = 8;
 /// Open files of the process, and of each shard besides its log segments and SSTs.
 const PROCESS_FILES: u64 = 32;
 const SHARD_FILES: u64 = 16;
-/// With fewer descriptors for SSTs a node cannot hold 256 GiB, so it logs a warning at start-up.
+/// With fewer descriptors for SSTs a node cannot keep 256 GiB open, so it logs a warning at start-up.
 const SST_FILES_MIN: u64 = 8192;
 /// The assumed size of an SST, for the figure in that warning.
 const SST_BYTES: u64 = 32 * MIB;
@@ -38,6 +39,8 @@ pub struct Sizing {
     pub block_cache_bytes: u64,
     /// RocksDB's threads for flushes and compactions.
     pub background_jobs: u64,
+    /// How many SSTs may stay open.
+    pub open_ssts: u64,
     pub shard: ShardConfig,
     pub log: LogConfig,
     /// Settings of the gRPC server, without certificates.
@@ -90,6 +93,7 @@ impl Sizing {
             cores,
             budget: MemoryBudget { total_bytes, parts: Vec::new() },
             block_cache_bytes: 0,
+            open_ssts: 0,
             background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
             shard: shard_config(config, shards),
             log: LogConfig { sync, ..LogConfig::default() },
@@ -103,7 +107,7 @@ impl Sizing {
         sizing.server.stream_window_bytes = u32::try_from(config.stream_window_size).unwrap_or(u32::MAX);
         sizing.size_traffic();
         sizing.check_memory(config, shards);
-        sizing.divide_files(machine, shards)?;
+        sizing.divide_files(config, machine, shards)?;
         Ok(sizing)
     }
 
@@ -238,7 +242,7 @@ impl Sizing {
     }
 
     /// Gives connections at most half of the open files, because a node stops if its log or engine cannot open a file.
-    fn divide_files(&mut self, machine: &Machine, shards: u64) -> Result<()> {
+    fn divide_files(&mut self, config: &Config, machine: &Machine, shards: u64) -> Result<()> {
         let (limit, log) = (machine.open_files, &self.log);
         // A log cannot outgrow the memory, because the memtables hold the same data.
         let segments = 2 * log.replay_cap_bytes.min(machine.memory_bytes) / log.segment_bytes;
@@ -258,13 +262,18 @@ impl Sizing {
             let retention = format_size(retained_max);
             self.warnings.push(format!("the limit of {limit} open files lowers basalt.log-retention to {retention}"));
         }
-        let connections = (limit / 2).min(limit - needed) / self.cores as u64;
-        self.server.connections_max = self.server.connections_max.min(connections.max(1));
-        let ssts = (limit - needed).saturating_sub(self.server.connections_max * self.cores as u64);
+        let left = limit - needed - shards * (self.shard.log_retention_bytes / log.segment_bytes);
+        let cores = self.cores as u64;
+        let room = ConnectionRoom { files: left.min(limit / 2), memory_bytes: self.budget.total_bytes, cores };
+        room.apply(("basalt.max-connections", config.max_connections), &mut self.server)?;
+        // An eighth is left for files that are being written, and for connections to other nodes.
+        let ssts =
+            left.saturating_sub(cores * (self.server.connections_max + self.server.reserved_connections)) / 8 * 7;
+        self.open_ssts = ssts;
         if ssts < SST_FILES_MIN {
             self.warnings.push(format!(
-                "the limit of {limit} open files leaves {ssts} for SSTs, enough for {}MiB of data; raise it (ulimit -Hn, \
-                 LimitNOFILE)",
+                "the limit of {limit} open files leaves {ssts} for SSTs, so reads get slower beyond {}MiB of data; raise it \
+                 (ulimit -Hn, LimitNOFILE)",
                 ssts * SST_BYTES / MIB
             ));
         }
@@ -339,7 +348,11 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             flow_control: config.flow_control,
             l0_files_threshold: config.l0_files_threshold,
             // Rounded up: 0 would turn the scrub off.
-            scrub_bytes_per_second: config.scrub_bytes_per_second.div_ceil(shards),
+            scrub_bytes_per_second: config
+                .scrub_bytes_per_second
+                .unwrap_or(MaintenanceConfig::default().scrub_bytes_per_second)
+                .div_ceil(shards),
+            scrub_keeps_interval: config.scrub_bytes_per_second.is_none(),
             soft_pending_bytes: config.soft_pending_bytes.div_ceil(shards),
             hard_pending_bytes: config.hard_pending_bytes.div_ceil(shards),
         },

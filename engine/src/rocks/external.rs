@@ -6,32 +6,49 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use mvcc::Cf;
-use rocksdb::SstFileWriter;
+use rocksdb::{Options, SstFileWriter};
 
 use super::{RocksEngine, SstReader, engine_error, io_error, options};
-use crate::{EngineError, EntryVisitor, ExternalSstInfo};
+use crate::{EngineError, EntryVisitor};
+
+/// An external SST that is being written.
+pub(crate) struct ExternalWriter {
+    writer: SstFileWriter<'static>,
+    /// Declared after `writer`, which it must outlive.
+    _options: Options,
+    path: PathBuf,
+}
+
+impl ExternalWriter {
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+        self.writer.put(key, value).map_err(engine_error)
+    }
+
+    pub(crate) fn file_bytes(&self) -> u64 {
+        self.writer.file_size()
+    }
+
+    /// Returns the file's size.
+    pub(crate) fn finish(mut self) -> Result<u64, EngineError> {
+        self.writer.finish().map_err(engine_error)?;
+        // The caller is about to persist a record that refers to the file.
+        sync_parent(&self.path)?;
+        Ok(self.file_bytes())
+    }
+}
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl RocksEngine {
-    pub(crate) fn build_sst<I, B>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
-    where
-        I: IntoIterator<Item = (B, B)>,
-        B: AsRef<[u8]>,
-    {
+    pub(crate) fn start_sst(&self, cf: Cf, path: &Path) -> Result<ExternalWriter, EngineError> {
         // An existing file must not be overwritten in place: if it was ingested, the database holds a hard link to it.
         self.remove_external_sst(path)?;
-        let options = options::external_sst_options();
-        let mut writer = SstFileWriter::create(&options);
+        let opener = &self.shared.opener;
+        let options = options::external_sst_options(cf, &opener.options, &opener.cache, self.is_large());
+        let writer = SstFileWriter::create(&options);
         writer.open(path).map_err(engine_error)?;
-        let mut count = 0;
-        for (key, value) in entries {
-            writer.put(&key, &value).map_err(engine_error)?;
-            count += 1;
-        }
-        writer.finish().map_err(engine_error)?;
-        // The caller is about to persist a record that refers to the file.
-        sync_parent(path)?;
-        Ok(ExternalSstInfo { entries: count, file_bytes: writer.file_size() })
+        // SAFETY: the writer has no reference to the Rust value. The C++ options stay in place, and outlive it.
+        let writer = unsafe { std::mem::transmute::<SstFileWriter<'_>, SstFileWriter<'static>>(writer) };
+        Ok(ExternalWriter { writer, _options: options, path: path.to_owned() })
     }
 
     pub(crate) fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {

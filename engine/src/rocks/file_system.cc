@@ -1,5 +1,6 @@
 // A RocksDB file system that passes reads of SSTs to file_system.rs. RocksDB's C interface cannot define one.
 
+#include <atomic>
 #include <cerrno>
 #include <cstddef>
 #include <cstdint>
@@ -32,12 +33,13 @@ using rocksdb::IOStatus;
 bool MayWait(const IOOptions& options) { return options.timeout.count() == 0; }
 
 // An error that concerns one file's content is corruption: a bad sector (EIO, ENODATA), a checksum of the device or the
-// file system (EILSEQ, EBADMSG, EUCLEAN), or an impossible offset from a corrupt footer (EINVAL).
+// file system (EILSEQ, EBADMSG, EUCLEAN), or an impossible offset from a corrupt footer (EINVAL). So is the loss of a
+// file that is opened for each read (ENOENT).
 IOStatus ReadFailure(const std::string& path, int error) {
   const std::string what = "cannot read " + path;
   const std::string why = std::generic_category().message(error);
-  const bool is_corrupt =
-      error == EIO || error == ENODATA || error == EILSEQ || error == EBADMSG || error == EUCLEAN || error == EINVAL;
+  const bool is_corrupt = error == EIO || error == ENODATA || error == EILSEQ || error == EBADMSG || error == EUCLEAN ||
+                          error == EINVAL || error == ENOENT;
   return is_corrupt ? IOStatus::Corruption(what, why) : IOStatus::IOError(what, why);
 }  // NOLINT(clang-analyzer-cplusplus.NewDeleteLeaks): the returned status owns its message.
 
@@ -56,6 +58,7 @@ class SstFile final : public rocksdb::FSRandomAccessFile {
       *result = rocksdb::Slice(scratch, len);
       return IOStatus::OK();
     }
+    was_read_.store(true, std::memory_order_relaxed);
     const int64_t count = basalt_sst_read(sst_.get(), offset, scratch, len);
     if (count < 0) {
       return ReadFailure(path_, static_cast<int>(-count));
@@ -65,7 +68,8 @@ class SstFile final : public rocksdb::FSRandomAccessFile {
   }
 
   IOStatus Prefetch(uint64_t offset, size_t len, const IOOptions& options, IODebugContext* /*debug*/) override {
-    if (MayWait(options)) {
+    // Before it reads the footer, RocksDB asks for all index and filter blocks, which a start does not need.
+    if (MayWait(options) && was_read_.load(std::memory_order_relaxed)) {
       basalt_sst_read_ahead(sst_.get(), offset, len);
     }
     return IOStatus::OK();
@@ -80,6 +84,7 @@ class SstFile final : public rocksdb::FSRandomAccessFile {
   std::unique_ptr<const BasaltSst, decltype(&basalt_sst_close)> sst_;
   std::string path_;
   uint64_t size_;
+  mutable std::atomic<bool> was_read_{false};
 };
 
 class FileSystem final : public rocksdb::FileSystemWrapper {

@@ -5,16 +5,22 @@
 use std::cell::{Cell, RefCell};
 use std::ffi::{CStr, OsStr, c_char};
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, Once};
+use std::sync::Once;
+use std::sync::atomic::Ordering;
 
-use executor::{BufferedFile, CachedRead, FileRange};
+use executor::{CachedRead, FileRange};
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr as _, Options};
 
 use super::call_counts::count;
+use super::sst_handle::{FREE_DESCRIPTORS, SstHandle as Sst};
 
 /// The largest block that a core reads. Copying, verifying and decompressing it takes up to about 200 µs.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
+
+/// RocksDB goes on without a filter that a core refuses. One in this many refusals per SST therefore ends the attempt,
+/// so that the pool caches the block. More would be costly while the cache cannot keep it.
+const LOAD_ONE_IN: u32 = 64;
 
 /// Bytes that one [`attempt`] may read from the page cache, or get as large values: about half a millisecond of work.
 const ATTEMPT_BYTES_MAX: usize = 1 << 20;
@@ -69,10 +75,12 @@ pub(super) fn install(options: &mut Options) {
     unsafe { basalt_use_file_system(options.as_raw_ptr()) }
 }
 
-type Sst = Arc<BufferedFile>;
-
 fn read_cached(sst: &Sst, offset: u64, buffer: &mut [u8]) -> bool {
     let budget = BUDGET.get();
+    if buffer.len() > BLOCK_BYTES_MAX && sst.refusals.fetch_add(1, Ordering::Relaxed).is_multiple_of(LOAD_ONE_IN) {
+        BUDGET.set(budget.map(|_| 0));
+    }
+    let Some(sst) = sst.kept() else { return false };
     if buffer.len() > BLOCK_BYTES_MAX.min(budget.unwrap_or(usize::MAX)) {
         return false;
     }
@@ -99,9 +107,9 @@ fn read_cached(sst: &Sst, offset: u64, buffer: &mut [u8]) -> bool {
 unsafe extern "C" fn basalt_sst_open(path: *const c_char, size: &mut u64) -> Option<Box<Sst>> {
     // SAFETY: guaranteed by the caller.
     let path = OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes());
-    let file = BufferedFile::open(path.as_ref()).ok()?;
-    *size = file.size().ok()?;
-    Some(Box::new(Arc::new(file)))
+    let sst = Sst::new(path.as_ref(), &FREE_DESCRIPTORS).ok()?;
+    *size = sst.open().ok()?.size().ok()?;
+    Some(Box::new(sst))
 }
 
 #[unsafe(no_mangle)]
@@ -119,7 +127,7 @@ unsafe extern "C" fn basalt_sst_read(sst: &Sst, offset: u64, buffer: *mut u8, le
     let buffer = unsafe { scratch(buffer, len) };
     super::throttle::step();
     // An error may start a repair, so it must occur twice.
-    match sst.read(offset, buffer).or_else(|_| sst.read(offset, buffer)) {
+    match sst.open().and_then(|file| file.read(offset, buffer).or_else(|_| file.read(offset, buffer))) {
         Ok(count) => count as i64,
         Err(error) => -i64::from(error.raw_os_error().unwrap_or(EIO)),
     }
@@ -137,7 +145,9 @@ unsafe extern "C" fn basalt_sst_read_cached(sst: &Sst, offset: u64, buffer: *mut
 
 #[unsafe(no_mangle)]
 extern "C" fn basalt_sst_read_ahead(sst: &Sst, offset: u64, len: usize) {
-    sst.read_ahead(offset, len as u64);
+    if let Ok(file) = sst.open() {
+        file.read_ahead(offset, len as u64);
+    }
 }
 
 /// Returns RocksDB's buffer as a slice, which only the kernel writes and no Rust code reads.

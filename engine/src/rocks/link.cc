@@ -1,4 +1,4 @@
-// Links the SSTs of one database into another, for link.rs. RocksDB's C interface lacks the calls.
+// Links external SSTs, or those of another database, into a database, for link.rs. The C interface lacks the calls.
 
 #include <algorithm>
 #include <cstddef>
@@ -6,6 +6,7 @@
 #include <cstring>
 #include <memory>
 #include <set>
+#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -103,4 +104,29 @@ extern "C" bool basalt_link_commit(BasaltColumnFamily target, rocksdb::FileInges
     *error = strdup(status.ToString().c_str());
   }
   return status.ok();
+}
+
+extern "C" rocksdb::FileIngestionHandle* basalt_ingest_prepare(BasaltColumnFamily target, const char* const* paths,
+                                                               size_t count, bool is_isolated, char** error) {
+  rocksdb::IngestExternalFileArg arg;
+  arg.column_family = *target.handle;
+  arg.options.move_files = true;
+  arg.options.snapshot_consistency = is_isolated;
+  for (const char* path : std::span(paths, count)) {
+    arg.external_files.emplace_back(path);
+  }
+  std::unique_ptr<rocksdb::FileIngestionHandle> prepared;
+  const rocksdb::Status status = (*target.db)->PrepareFileIngestion({arg}, &prepared);
+  if (!status.ok()) {
+    *error = strdup(status.ToString().c_str());
+  }
+  return prepared.release();
+}
+
+extern "C" void basalt_ingest_commit(BasaltColumnFamily target, rocksdb::FileIngestionHandle* prepared, char** error) {
+  std::unique_ptr<rocksdb::FileIngestionHandle> owned(prepared);
+  const rocksdb::Status status = (*target.db)->CommitFileIngestionHandle(std::move(owned));
+  if (!status.ok()) {
+    *error = strdup(status.ToString().c_str());
+  }
 }

@@ -18,6 +18,7 @@ mod options;
 mod owned;
 mod partitioner;
 mod repair;
+mod sst_handle;
 mod sst_reader;
 mod sst_stream;
 mod throttle;
@@ -30,7 +31,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use mvcc::Cf;
 use rocksdb::properties as property;
-use rocksdb::{ErrorKind, FlushOptions, IngestExternalFileOptions, Range, WriteOptions};
+use rocksdb::{ErrorKind, FlushOptions, Range, WriteOptions};
 
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, IngestMode, Tier, TtlFilter,
@@ -38,12 +39,14 @@ use super::{
 };
 
 pub use call_counts::{CallCounts, with_call_counts};
+pub(crate) use external::ExternalWriter;
 pub(crate) use file_system::may_copy;
 pub use file_system::{attempt, refused_bytes};
 use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
+pub use sst_handle::{limit_open_ssts, spare_descriptors};
 pub use sst_reader::SstReader;
 pub use sst_stream::{BackupCompression, SstStream};
 
@@ -79,6 +82,8 @@ struct Shared {
     handle: RwLock<Arc<Handle>>,
     /// The number of earlier instances, which is also the number of the current one.
     reopened: AtomicU64,
+    /// The last instance whose CFs were set to write partitioned indexes and filters.
+    partitioned: Mutex<Option<u64>>,
     /// Shared by the calls that change the database; exclusive while the instance is replaced.
     instance_use: RwLock<()>,
     compaction_pause: Mutex<full_disk::CompactionPause>,
@@ -140,12 +145,33 @@ impl RocksEngine {
                 opener,
                 handle: RwLock::new(handle),
                 reopened: AtomicU64::new(0),
+                partitioned: Mutex::default(),
                 instance_use: RwLock::new(()),
                 compaction_pause: Mutex::default(),
             }),
         };
         throttle::report_backlog(&engine.stats());
+        engine.partition_if_large();
         Ok(engine)
+    }
+
+    fn is_large(&self) -> bool {
+        self.disk_bytes() >= self.shared.opener.options.partition_above_bytes
+    }
+
+    /// Applies [`RocksOptions::partition_above_bytes`] to flushes and compactions. Blocks.
+    fn partition_if_large(&self) {
+        let mut partitioned = self.shared.partitioned.lock().unwrap_or_else(PoisonError::into_inner);
+        let instance = Some(self.shared.reopened.load(Ordering::Acquire));
+        if *partitioned == instance || !self.is_large() {
+            return;
+        }
+        let (_guard, handle) = (self.start_blocking_call(), self.handle());
+        let set = |cf| handle.db().set_options_cf(handle.cf_handle(cf), &[options::PARTITIONED]);
+        match set(Cf::Default).and(set(Cf::Write)) {
+            Ok(()) => *partitioned = instance,
+            Err(error) => tracing::warn!(%error, "failed to enable partitioned filters; the next flush retries"),
+        }
     }
 
     fn handle(&self) -> Arc<Handle> {
@@ -241,7 +267,9 @@ impl RocksEngine {
 
     pub(crate) fn flush(&self) -> Result<(), EngineError> {
         let _shared = self.share_instance();
-        self.flush_memtables()
+        self.flush_memtables()?;
+        self.partition_if_large();
+        Ok(())
     }
 
     fn flush_memtables(&self) -> Result<(), EngineError> {
@@ -273,14 +301,7 @@ impl RocksEngine {
             return Ok(());
         }
         let links = self.link_all(files)?;
-        let mut options = IngestExternalFileOptions::default();
-        options.set_move_files(true);
-        options.set_snapshot_consistency(mode == IngestMode::Isolated);
-        let ingested = {
-            let (_shared, _guard, handle) = (self.share_instance(), self.start_blocking_call(), self.handle());
-            handle.db().ingest_external_file_cf_opts(handle.cf_handle(cf), &options, links.clone())
-        };
-        match ingested.inspect_err(|_| unlink(&links)).map_err(engine_error) {
+        match self.ingest_links(cf, &links, mode).inspect_err(|_| unlink(&links)) {
             Err(EngineError::Corruption(message)) => {
                 self.shared.corruption.report_error(&message);
                 files.iter().try_for_each(|file| self.ingest_by_write(cf, file))
@@ -455,10 +476,12 @@ fn is_corruption(kind: &ErrorKind, message: &str) -> bool {
 }
 
 fn engine_error(error: rocksdb::Error) -> EngineError {
-    let kind = error.kind();
-    let message = error.into_string();
+    classify_error(&error.kind(), error.into_string())
+}
+
+fn classify_error(kind: &ErrorKind, message: String) -> EngineError {
     match kind {
-        _ if is_corruption(&kind, &message) => EngineError::Corruption(message),
+        _ if is_corruption(kind, &message) => EngineError::Corruption(message),
         _ if message.contains("No space left") => EngineError::NoSpace(message),
         _ => EngineError::Failed(message),
     }

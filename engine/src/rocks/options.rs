@@ -6,8 +6,9 @@ use std::sync::Arc;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
-    BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamilyDescriptor, CompactOptions,
-    CompactionDecision, DBCompressionType, DataBlockIndexType, Error, InfoLogger, LogLevel, Options, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ChecksumType, ColumnFamilyDescriptor,
+    CompactOptions, CompactionDecision, DBCompressionType, DataBlockIndexType, Error, InfoLogger, LogLevel, Options,
+    SliceTransform,
 };
 
 use super::lookup::Lookup;
@@ -72,6 +73,10 @@ pub struct RocksOptions {
     /// tier shows whether a block is in the block cache.
     #[default(true)]
     pub reads_page_cache: bool,
+    /// Once the SSTs exceed this size, new ones have partitioned indexes and filters. A cache miss then reads one
+    /// partition, but a hit costs more. Default 1 GiB.
+    #[default(1 << 30)]
+    pub partition_above_bytes: u64,
 }
 
 /// A compression algorithm for SST blocks.
@@ -94,7 +99,7 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     db.set_atomic_flush(true);
     // Files are deleted and memtables freed by a background thread, not by the core that drops the last iterator.
     db.set_avoid_unnecessary_blocking_io(true);
-    // All table readers stay open, so a cache-tier read never has to open one.
+    // All table readers stay open, so a cache-tier read never has to open one. `sst_handle` limits their descriptors.
     db.set_max_open_files(-1);
     // There is one writer at a time (the core or one blocking call), so concurrent inserts would only add overhead.
     db.set_allow_concurrent_memtable_write(false);
@@ -184,15 +189,10 @@ fn cf_options(
     // The top levels are rewritten soon, so they are not compressed.
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     cf_opts.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
-    cf_opts.set_bottommost_compression_type(match (cf, options.bottommost_compression) {
-        (Cf::Default | Cf::Write, Compression::Zstd) => DBCompressionType::Zstd,
-        // The lock and Raft CFs have few and short-lived entries.
-        _ => DBCompressionType::Lz4,
-    });
+    cf_opts.set_bottommost_compression_type(bottommost_compression(cf, options));
     // Dynamic level sizes limit space amplification to about 10%.
     cf_opts.set_level_compaction_dynamic_level_bytes(true);
     cf_opts.set_target_file_size_base(match cf {
-        // Keeps the index and filter blocks, which a cache miss reads in full, at about 100 KiB.
         Cf::Default | Cf::Write => 32 << 20,
         Cf::Lock | Cf::Raft => 8 << 20,
     });
@@ -219,6 +219,14 @@ fn cf_options(
     }
     cf_opts.set_compaction_filter_factory(FilterFactory { ttl, gc, lookup: lookup.clone() });
     Ok(cf_opts)
+}
+
+fn bottommost_compression(cf: Cf, options: &RocksOptions) -> DBCompressionType {
+    match (cf, options.bottommost_compression) {
+        (Cf::Default | Cf::Write, Compression::Zstd) => DBCompressionType::Zstd,
+        // The lock and Raft CFs have few and short-lived entries.
+        _ => DBCompressionType::Lz4,
+    }
 }
 
 /// Returns the size of a memtable's filter, which gives about ten bits per key when a busy shard flushes.
@@ -313,18 +321,31 @@ fn table_options(cf: Cf, options: &RocksOptions, cache: &Cache) -> BlockBasedOpt
     table_options
 }
 
-/// Returns the options for the SSTs that a node builds in order to ingest them.
-pub(super) fn external_sst_options() -> Options {
-    let mut table_options = BlockBasedOptions::default();
-    table_options.set_block_size(16 << 10);
-    table_options.set_format_version(5);
+/// The change that gives an open CF partitioned indexes and filters.
+pub(super) const PARTITIONED: (&str, &str) =
+    ("block_based_table_factory", "{index_type=kTwoLevelIndexSearch;partition_filters=true}");
+
+/// Returns the options for the SSTs that a node builds in order to ingest them, mostly into the bottommost level.
+pub(super) fn external_sst_options(
+    cf: Cf,
+    options: &RocksOptions,
+    cache: &BlockCache,
+    is_partitioned: bool,
+) -> Options {
+    let mut table_options = table_options(cf, options, &cache.cache);
     // A prebuilt RocksDB computes CRC-32C in software, which would take a tenth of an import's CPU time.
     table_options.set_checksum_type(ChecksumType::XXH3);
-    table_options.set_bloom_filter(10.0, false);
-    let mut options = Options::default();
-    options.set_block_based_table_factory(&table_options);
-    options.set_compression_type(DBCompressionType::Lz4);
-    options
+    if is_partitioned {
+        table_options.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table_options.set_partition_filters(true);
+    }
+    let mut external = Options::default();
+    external.set_block_based_table_factory(&table_options);
+    external.set_compression_type(bottommost_compression(cf, options));
+    if cf == Cf::Write {
+        external.set_prefix_extractor(without_timestamp());
+    }
+    external
 }
 
 /// Returns the options for manual compactions. They also rewrite the bottommost level, which holds the expired values.

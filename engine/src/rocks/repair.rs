@@ -84,7 +84,7 @@ impl RocksEngine {
         let shared = &*self.shared;
         let _exclusive = shared.instance_use.write().unwrap_or_else(PoisonError::into_inner);
         self.flush_memtables()?;
-        // Stop the old instance's background work. Open snapshots keep reading it through its file descriptors.
+        // Stop the old instance's background work. Open snapshots keep reading the SSTs that it has descriptors for.
         let old = self.handle();
         old.db().disable_file_deletions().map_err(engine_error)?;
         old.db().cancel_all_background_work(true);

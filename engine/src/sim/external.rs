@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 use bytes::Bytes;
-use mvcc::Cf;
 
 use super::{SimEngine, SimEngineDisk};
-use crate::{EngineError, EntryVisitor, ExternalSstInfo};
+use crate::{EngineError, EntryVisitor};
 
 /// External files by path.
 pub(super) type ExternalFiles = BTreeMap<PathBuf, ExternalFile>;
@@ -59,22 +58,21 @@ impl SimEngineDisk {
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl SimEngine {
-    pub(crate) fn build_sst<I, B>(&self, _cf: Cf, path: &Path, entries: I) -> Result<ExternalSstInfo, EngineError>
-    where
-        I: IntoIterator<Item = (B, B)>,
-        B: AsRef<[u8]>,
-    {
-        let copy = |bytes: B| Bytes::copy_from_slice(bytes.as_ref());
-        let entries: Vec<(Bytes, Bytes)> = entries.into_iter().map(|(key, value)| (copy(key), copy(value))).collect();
+    pub(crate) fn start_sst(&self, path: &Path) -> Result<(), EngineError> {
+        // An unfinished SST has no footer.
+        self.disk_with_space()?.external().insert(path.to_path_buf(), ExternalFile::Plain(Vec::new()));
+        Ok(())
+    }
+
+    pub(crate) fn finish_sst(&self, path: &Path, entries: Vec<(Bytes, Bytes)>) -> Result<(), EngineError> {
         if entries.is_empty() || !entries.is_sorted_by(|a, b| a.0 < b.0) {
             return Err(EngineError::Failed("the SST's entries are empty or out of order".into()));
         }
-        let info = ExternalSstInfo {
-            entries: entries.len() as u64,
-            file_bytes: entries.iter().map(|(key, value)| (key.len() + value.len()) as u64).sum(),
-        };
-        self.disk_with_space()?.external().insert(path.to_path_buf(), ExternalFile::Sst(entries));
-        Ok(info)
+        // A file that was removed while it was open stays removed.
+        if let Some(file) = self.disk_with_space()?.external().get_mut(path) {
+            *file = ExternalFile::Sst(entries);
+        }
+        Ok(())
     }
 
     pub(crate) fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {

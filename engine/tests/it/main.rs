@@ -1,6 +1,7 @@
 //! The integration tests of `engine`, in one binary so that they are compiled and linked once.
 
 mod differential;
+mod filters;
 mod link;
 mod memtable;
 mod page_cache;

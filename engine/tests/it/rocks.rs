@@ -624,7 +624,7 @@ fn prefix_filter_avoids_block_reads_for_absent_keys() {
     assert!(false_positives < 30, "expected 1% false positives, got {false_positives} in 1000");
 }
 
-/// Ingested SSTs have no prefix filter, like the SSTs of older releases.
+/// Half of the ingested SSTs have no prefix filter, like those of older releases. Later SSTs have partitioned filters.
 #[test]
 fn prefix_filters_never_hide_a_version() {
     const KEYS: u64 = 40;
@@ -634,7 +634,8 @@ fn prefix_filters_never_hide_a_version() {
         std::iter::successors(first, |_| copy(iter.next().expect("readable"))).collect()
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let (engine, mut prng) = (open(dir.path()), base::Prng::new(5));
+    let options = RocksOptions { reads_page_cache: false, partition_above_bytes: 6 << 10, ..RocksOptions::default() };
+    let (engine, mut prng) = (open_with(dir.path(), &options).expect("opens"), base::Prng::new(5));
     let mut model = std::collections::BTreeSet::new();
     let random_version = |prng: &mut base::Prng| {
         let key = encoded(prng.below(KEYS) as u32);
@@ -646,7 +647,8 @@ fn prefix_filters_never_hide_a_version() {
             0 => engine.compact(Cf::Write, b"", b"").expect("compacted"),
             1..6 => engine.flush().expect("flushed"),
             6..8 => {
-                let file = write_sst(&engine, dir.path().join(format!("{step}.sst")), &[&versioned_key]);
+                let (file, cf) = (dir.path().join(format!("{step}.sst")), [Cf::Default, Cf::Write][step % 2]);
+                engine.build_sst(cf, &file, [(&versioned_key[..], &b"ingested"[..])]).expect("built");
                 engine.ingest(Cf::Write, &[file]).expect("ingested");
                 model.insert(versioned_key);
             }

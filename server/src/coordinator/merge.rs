@@ -204,6 +204,7 @@ mod tests {
             api: ApiMode::V1,
             resources: NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded()),
             small_snapshot_bytes: 0,
+            snapshot_sst_bytes: 32 << 20,
         };
         let host = CoreHost::new(CoreId(0), Arc::new(node));
         let handler = move |message| {

@@ -184,6 +184,7 @@ async fn start_shards(
         api: node.config.api,
         resources: shard::NodeResources::new(node.config.snapshots.bucket(), node.config.shard.gc.bucket()),
         small_snapshot_bytes: node.config.snapshots.small_bytes,
+        snapshot_sst_bytes: node.config.snapshots.sst_bytes,
     });
     crate::node::destroyed::load(node, &shared.resources).await;
     shared.resources.overload.set_target(node.config.shard.latency_target);
@@ -273,5 +274,5 @@ fn acceptor(node: &Node, host: &CoreHost) -> net::Acceptor {
             })
         })
     });
-    net::Acceptor::new(targets.collect())
+    net::Acceptor::new(targets.collect()).with_limit(node.config.server.connections_max)
 }

@@ -195,7 +195,7 @@ impl Maintenance {
         in_ssts as u64 + if is_idle { self.shard.ctx.engine.memtable_bytes().min(bytes) } else { 0 }
     }
 
-    /// Scans a region and charges the bytes to the node's GC rate limit.
+    /// Scans a region and charges the bytes to the node's rate limit.
     async fn measure_paced(&self, region: RegionId) {
         let scan = match self.shard.peers.borrow().get(&region) {
             Some(peer)
@@ -208,7 +208,7 @@ impl Maintenance {
             _ => return,
         };
         let bytes = scan.await.unwrap_or(0);
-        let wait = self.shard.ctx.resources.gc_io.take(executor::now(), bytes);
+        let wait = self.shard.ctx.resources.size_scan_io.take(executor::now(), bytes);
         if !wait.is_zero() {
             executor::sleep(wait).await;
         }

@@ -25,22 +25,29 @@ const REQUESTED_PAUSE: Duration = Duration::from_secs(5);
 pub(crate) async fn run_scrub(shard: Rc<Shard>) {
     let (config, reports) = (shard.ctx.config.maintenance, shard.ctx.engine.corruption());
     let is_on = config.scrub_bytes_per_second > 0;
-    let rate = if is_on { config.scrub_bytes_per_second } else { MaintenanceConfig::default().scrub_bytes_per_second };
-    let bandwidth = TokenBucket::new(rate, rate / 10);
     let (mut next_pass, mut next_requested) =
         (executor::now() + config.scrub_interval.min(FIRST_PASS), executor::now());
     while !shard.run_state.is_closing() {
         let now = executor::now();
         if (is_on && now >= next_pass) || (now >= next_requested && reports.take_scrub_request()) {
             next_pass = now + config.scrub_interval;
-            scrub_all(&shard, &bandwidth).await;
+            scrub_all(&shard).await;
             next_requested = executor::now() + REQUESTED_PAUSE;
         }
         let _ = executor::timeout(POLL, shard.run_state.wait_for_wake(Background::Scrub)).await;
     }
 }
 
-async fn scrub_all(shard: &Shard, bandwidth: &TokenBucket) {
+/// Returns the read rate of a pass over `bytes`.
+fn pass_rate(config: &MaintenanceConfig, bytes: u64) -> u64 {
+    match config.scrub_bytes_per_second {
+        0 => MaintenanceConfig::default().scrub_bytes_per_second,
+        rate if config.scrub_keeps_interval => rate.max(bytes / config.scrub_interval.as_secs().max(1)),
+        rate => rate,
+    }
+}
+
+async fn scrub_all(shard: &Shard) {
     let engine = shard.ctx.engine.clone();
     let Ok(mut files) = executor::blocking(Class::Background, move || engine.sst_files()).await else { return };
     // Start at a random file, so that restarts favour none. The Raft CF goes first: recovery reads all of it.
@@ -48,8 +55,10 @@ async fn scrub_all(shard: &Shard, bandwidth: &TokenBucket) {
     let first = executor::with_rng(|rng| rng.below(files.len().max(1) as u64));
     files.rotate_left(first as usize);
     files.sort_by_key(|file| file.cf != Cf::Raft);
+    let rate = pass_rate(&shard.ctx.config.maintenance, files.iter().map(|file| file.bytes).sum());
+    let bandwidth = TokenBucket::new(rate, rate / 10);
     for file in files {
-        scrub_file(shard, file, bandwidth).await;
+        scrub_file(shard, file, &bandwidth).await;
     }
     add(&shard.ctx.metrics.scrub_passes_total, 1);
 }
@@ -65,5 +74,18 @@ async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket) {
         if !wait.is_zero() {
             let _ = executor::timeout(wait, shard.run_state.wait_for_wake(Background::Scrub)).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pass_takes_at_most_its_interval_unless_the_rate_is_set() {
+        let config = MaintenanceConfig::default();
+        let (floor, bytes) = (config.scrub_bytes_per_second, 50_000_000 * config.scrub_interval.as_secs());
+        assert_eq!([1, bytes].map(|bytes| pass_rate(&config, bytes)), [floor, 50_000_000]);
+        assert_eq!(pass_rate(&MaintenanceConfig { scrub_keeps_interval: false, ..config }, bytes), floor);
     }
 }

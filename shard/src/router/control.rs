@@ -165,8 +165,8 @@ pub enum MigrationMessage {
 /// A message from the core that receives a Raft snapshot to the core of the `shard` that installs it.
 #[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum SnapshotMessage {
-    /// Durably writes `entries`, which have ascending engine keys, to the SST `name`.
-    BuildSst { shard: ShardId, cf: Cf, name: String, entries: Vec<(Bytes, Bytes)>, reply: SnapshotReply },
+    /// Creates the SST `name`.
+    StartSst { shard: ShardId, cf: Cf, name: String, reply: Reply<Result<engine::SstBuilder, TaskError>> },
     /// Installs a fully received snapshot from `leader` of `term`. Replies when the peer serves.
     Install { shard: ShardId, record: Box<ApplyingRecord>, leader: metapb::Peer, term: u64, reply: SnapshotReply },
     /// Removes the files of an aborted snapshot.

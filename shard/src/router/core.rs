@@ -40,6 +40,8 @@ pub struct NodeShared {
     pub resources: Arc<NodeResources>,
     /// A snapshot with at most this many bytes of keys and values is installed without SSTs.
     pub small_snapshot_bytes: u64,
+    /// The size of the SSTs of a received snapshot.
+    pub snapshot_sst_bytes: u64,
 }
 
 /// The target core's mailbox is full or closed, and the request was not sent. Holds its body.

@@ -62,13 +62,13 @@ pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
     executor::spawn_local(Class::Background, async move {
         let find = |shard| host.shard(shard).ok_or(TaskError::Refused("the shard is not on this core"));
         match message {
-            SnapshotMessage::BuildSst { shard, cf, name, entries, reply } => {
+            SnapshotMessage::StartSst { shard, cf, name, reply } => {
                 let result = match find(shard) {
                     Err(why) => Err(why),
                     Ok(shard) => {
                         let (engine, path) = (shard.ctx.engine.clone(), shard.ctx.snap_dir.join(name));
-                        let build = move || engine.build_sst(cf, &path, entries).map(drop);
-                        executor::blocking(Class::Background, build).await.map_err(TaskError::from)
+                        let start = move || engine.start_sst(cf, &path);
+                        executor::blocking(Class::Background, start).await.map_err(TaskError::from)
                     }
                 };
                 reply.send(result);

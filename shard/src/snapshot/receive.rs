@@ -1,4 +1,4 @@
-//! Receives a Raft snapshot on its connection's core, verifies it, and has the target shard build its SSTs.
+//! Receives a Raft snapshot on its connection's core, verifies it, and writes SSTs for the target shard.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
-use engine::data_range;
+use engine::{SstBuilder, data_range};
 use executor::Class;
 use mvcc::Cf;
 use prost::Message as _;
@@ -25,8 +25,8 @@ use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, TaskError
 /// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Bytes of keys and values per SST.
-const SST_BYTES: usize = 8 << 20;
+/// An SST of incompressible data is written in this many batches.
+const BATCHES_PER_SST: u64 = 8;
 
 /// A key range reserved on a shard, and the SSTs built for it. Dropping it releases both, which covers a handler that
 /// is cancelled by a broken connection.
@@ -60,10 +60,19 @@ struct IncomingSnapshot {
     cf: usize,
     buffer: Vec<(Bytes, Bytes)>,
     buffer_bytes: usize,
+    /// The unfinished SST of the current CF.
+    sst: Option<SstBuilder>,
     /// The pairs of finished CFs, while the snapshot may still be small enough to be inline.
     inline: Vec<(usize, Vec<(Bytes, Bytes)>)>,
     sums: [CfChecksum; 3],
     last_key: Bytes,
+}
+
+impl Drop for IncomingSnapshot {
+    fn drop(&mut self) {
+        // Closing a file may wait for the disk.
+        drop(self.sst.take().map(|sst| executor::PoolDrop::new(true, sst)));
+    }
 }
 
 /// Receives a snapshot on its connection's core. When this returns, the peer serves.
@@ -145,6 +154,7 @@ async fn start_receiving(
         cf: 0,
         buffer: Vec::new(),
         buffer_bytes: 0,
+        sst: None,
         inline: Vec::new(),
         sums: Default::default(),
         last_key: Bytes::new(),
@@ -234,7 +244,7 @@ async fn receive_chunks(
 }
 
 impl IncomingSnapshot {
-    /// Checks a pair's range and order, and buffers it. Builds an SST once the buffer is full.
+    /// Checks a pair's range and order, and buffers it. Writes the buffer first if it is full.
     async fn add_pair(&mut self, host: &Rc<CoreHost>, pair: raft_serverpb::KeyValue) -> Result<(), Status> {
         let invalid = || Status::invalid_argument("snapshot key is out of order, out of range, or in no known CF");
         let (&cf, _) = pair.key.split_first().ok_or_else(invalid)?;
@@ -257,8 +267,8 @@ impl IncomingSnapshot {
         if cf != self.cf {
             self.finish_cf(host).await?;
             self.cf = cf;
-        } else if self.buffer_bytes >= SST_BYTES {
-            self.build_ssts(host).await?;
+        } else if self.buffer_bytes as u64 > host.node.snapshot_sst_bytes / BATCHES_PER_SST {
+            self.write_buffered(host, false).await?;
         }
         self.sums[cf].update(&key, &pair.value);
         self.buffer_bytes += key.len() + pair.value.len();
@@ -271,15 +281,16 @@ impl IncomingSnapshot {
     async fn finish_cf(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
         let bytes: u64 = self.sums.iter().map(|sum| sum.bytes).sum();
         if !self.reservation.files.borrow().is_empty() || bytes > host.node.small_snapshot_bytes {
-            return self.build_ssts(host).await;
+            return self.write_buffered(host, true).await;
         }
         self.inline.push((self.cf, std::mem::take(&mut self.buffer)));
         self.buffer_bytes = 0;
         Ok(())
     }
 
-    /// Builds SSTs from all buffered pairs.
-    async fn build_ssts(&mut self, host: &Rc<CoreHost>) -> Result<(), Status> {
+    /// Writes all buffered pairs to SSTs. The last one stays open unless it is full, or the buffer `ends_cf`. The buffer
+    /// is never empty while an SST is open.
+    async fn write_buffered(&mut self, host: &Rc<CoreHost>, ends_cf: bool) -> Result<(), Status> {
         let mut cfs = std::mem::take(&mut self.inline);
         cfs.push((self.cf, std::mem::take(&mut self.buffer)));
         self.buffer_bytes = 0;
@@ -289,24 +300,36 @@ impl IncomingSnapshot {
                 entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
             )
             .await;
-            let cf = Cf::DATA[cf];
-            let name = format!("{}-{}.{}", self.prefix, self.reservation.files.borrow().len(), cf.name());
-            self.reservation.files.borrow_mut().push(name.clone());
-            let (shard, reservation) = (self.reservation.shard, self.reservation.clone());
-            let message = move |reply| SnapshotMessage::BuildSst { shard, cf, name, entries, reply };
-            // The task keeps the reservation, so that a broken connection discards the SST only once it is built.
-            let build = async move { call_shard(&reservation.host, shard, message).await };
-            executor::spawn_local(Class::Background, build).await?;
+            let mut sst = match self.sst.take() {
+                Some(sst) => sst,
+                None => self.start_sst(Cf::DATA[cf]).await?,
+            };
+            let end_bytes = if ends_cf || cf < self.cf { 0 } else { host.node.snapshot_sst_bytes };
+            let append = move || {
+                if sst.append(entries)?.file_bytes < end_bytes { Ok(Some(sst)) } else { sst.finish().map(|_| None) }
+            };
+            let appended = executor::blocking(Class::Background, append).await;
+            self.sst = appended.map_err(|error| Status::failed_precondition(error.to_string()))?;
         }
         Ok(())
     }
+
+    async fn start_sst(&self, cf: Cf) -> Result<SstBuilder, Status> {
+        let name = format!("{}-{}.{}", self.prefix, self.reservation.files.borrow().len(), cf.name());
+        self.reservation.files.borrow_mut().push(name.clone());
+        let (shard, reservation) = (self.reservation.shard, self.reservation.clone());
+        let message = move |reply| SnapshotMessage::StartSst { shard, cf, name, reply };
+        // The task keeps the reservation, so that a broken connection discards the SST only once it exists.
+        executor::spawn_local(Class::Background, async move { call_shard(&reservation.host, shard, message).await })
+            .await
+    }
 }
 
-async fn call_shard(
+async fn call_shard<T: Send + 'static>(
     host: &Rc<CoreHost>,
     shard: ShardId,
-    message: impl FnOnce(Reply<Result<(), TaskError>>) -> SnapshotMessage,
-) -> Result<(), Status> {
+    message: impl FnOnce(Reply<Result<T, TaskError>>) -> SnapshotMessage,
+) -> Result<T, Status> {
     let (reply, receiver) = reply();
     host.control(host.core_of(shard), message(reply));
     let closing = || Status::unavailable("the node is closing");

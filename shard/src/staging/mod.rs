@@ -33,8 +33,8 @@ pub struct ImportConfig {
     /// The Raft loop waits for its write to the memtables, for some 15 ms at the default.
     #[default(1 << 20)]
     pub inline_bytes: usize,
-    /// Bytes of keys and values per SST. The core's writes wait while one is ingested.
-    #[default(8 << 20)]
+    /// The file size at which another SST is started.
+    #[default(32 << 20)]
     pub sst_bytes: usize,
     /// An engine with fewer bytes of SSTs is compacted before an import, in less time than a region takes to ingest.
     #[default(8 << 20)]

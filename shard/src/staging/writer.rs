@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use engine::Engine;
+use engine::{Engine, ExternalSstInfo, SstBuilder};
 use mvcc::Cf;
 use proto::import_sstpb::{Range, SstMeta};
 use proto::metapb;
@@ -17,8 +17,14 @@ use crate::staging::{FileId, ImportConfig, StagedFile, Staging, StagingError, St
 /// two clients could deadlock, each holding the last writer on a node where the other waits.
 const WRITERS_MAX: usize = 256;
 
-/// Bytes that the writers of a node buffer together. The more are open, the smaller their SSTs get.
-const BUFFERED_BYTES_MAX: usize = 256 << 20;
+/// Bytes that the writers of a node buffer together. The filters of their open SSTs may take as much per CF.
+const BUFFERED_BYTES_MAX: usize = 128 << 20;
+
+/// The memory that an open SST's filter takes for each key.
+const FILTER_BYTES_PER_KEY: u64 = 8;
+
+/// An SST of incompressible data is written in this many batches.
+const BATCHES_PER_SST: usize = 8;
 
 /// Maximum length of a stored key. The longest key that any node accepts, 32 KiB, takes about 36 KiB when it is encoded.
 const KEY_BYTES_MAX: usize = 40 << 10;
@@ -48,12 +54,14 @@ struct CfWriter {
     cf: Cf,
     /// The encoded pairs that are not in an SST yet.
     buffer: Vec<u8>,
+    /// The unfinished SST, which follows `ssts`.
+    open: Option<(SstBuilder, StagingPath)>,
     ssts: Vec<(StagingPath, u32)>,
     first_key: Vec<u8>,
     last_key: Vec<u8>,
     pairs: u64,
     bytes: u64,
-    /// The CRC-32C of the encoded pairs in `ssts`.
+    /// The CRC-32C of the encoded pairs that have left `buffer`.
     checksum: u32,
 }
 
@@ -125,12 +133,19 @@ impl StagingWriter {
             return Err(invalid("is empty or out of order; keys must ascend strictly"));
         }
         writer.put(key, value);
-        let share = BUFFERED_BYTES_MAX / self.place.0.writers.load(Ordering::Relaxed).max(1);
+        let writers = self.place.0.writers.load(Ordering::Relaxed).max(1);
+        let share = BUFFERED_BYTES_MAX / writers;
         let [default, write] = &mut self.cfs;
         let is_over_share = default.buffer.len() + write.buffer.len() > share;
         let larger = if default.buffer.len() > write.buffer.len() { default } else { write };
-        if is_over_share || larger.buffer.len() >= self.config.sst_bytes {
-            let written = larger.cut_sst(&self.place.0, &self.engine)?;
+        let ImportConfig { sst_bytes, inline_bytes, .. } = self.config;
+        if is_over_share || larger.buffer.len() > inline_bytes.max(sst_bytes / BATCHES_PER_SST) {
+            let is_full = |sst: ExternalSstInfo| {
+                sst.file_bytes >= sst_bytes as u64
+                    || sst.entries * FILTER_BYTES_PER_KEY > share as u64
+                    || engine::rocks::spare_descriptors() < 2 * writers as u64
+            };
+            let written = larger.write_buffer(&self.place.0, &self.engine, is_full)?;
             // A buffer that grows again copies its pairs. Under memory pressure it must shrink, though.
             if let (false, Ok(mut buffer)) = (is_over_share, written.try_into_mut()) {
                 buffer.clear();
@@ -147,8 +162,9 @@ impl StagingWriter {
     pub fn finish(self) -> Result<Vec<Cf>, StagingError> {
         let (staging, mut cfs) = (&self.place.0, Vec::new());
         for mut writer in self.cfs.into_iter().filter(|writer| writer.pairs > 0) {
-            let is_small = writer.ssts.is_empty() && writer.buffer.len() <= self.config.inline_bytes;
-            let rest = writer.cut_sst(staging, &self.engine)?;
+            let is_small =
+                writer.ssts.is_empty() && writer.open.is_none() && writer.buffer.len() <= self.config.inline_bytes;
+            let rest = writer.write_buffer(staging, &self.engine, |_| true)?;
             let meta = writer.summary(&self.region, self.uuid.clone());
             let ssts =
                 writer.ssts.iter().map(|(sst, checksum)| ManifestSst { number: sst.number, checksum: *checksum });
@@ -168,7 +184,7 @@ impl StagingWriter {
 impl CfWriter {
     fn new(cf: Cf) -> CfWriter {
         let (buffer, ssts, first_key, last_key, pairs, bytes, checksum) = Default::default();
-        CfWriter { cf, buffer, ssts, first_key, last_key, pairs, bytes, checksum }
+        CfWriter { cf, buffer, open: None, ssts, first_key, last_key, pairs, bytes, checksum }
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) {
@@ -181,15 +197,29 @@ impl CfWriter {
         encode_pair(key, value, &mut self.buffer);
     }
 
-    /// Moves the buffered pairs, if any, to a new SST, and returns them.
-    fn cut_sst(&mut self, staging: &Staging, engine: &Engine) -> Result<Bytes, StagingError> {
+    /// Moves the buffered pairs, if any, to an SST, and returns them. Finishes the SST if it `is_full`.
+    fn write_buffer(
+        &mut self,
+        staging: &Staging,
+        engine: &Engine,
+        is_full: impl FnOnce(ExternalSstInfo) -> bool,
+    ) -> Result<Bytes, StagingError> {
         let encoded = Bytes::from(std::mem::take(&mut self.buffer));
-        if !encoded.is_empty() {
-            self.checksum = crc32c::crc32c_append(self.checksum, &encoded);
-            let sst = staging.new_path(SST);
-            engine.build_sst(self.cf, sst.path(), decode_pairs(&encoded))?;
+        let (mut builder, sst) = match self.open.take() {
+            Some(open) => open,
+            None if encoded.is_empty() => return Ok(encoded),
+            None => {
+                let sst = staging.new_path(SST);
+                (engine.start_sst(self.cf, sst.path())?, sst)
+            }
+        };
+        self.checksum = crc32c::crc32c_append(self.checksum, &encoded);
+        if is_full(builder.append(decode_pairs(&encoded))?) {
+            builder.finish()?;
             let checksum = engine.external_checksum(sst.path())?;
             self.ssts.push((sst, checksum));
+        } else {
+            self.open = Some((builder, sst));
         }
         Ok(encoded)
     }

@@ -191,6 +191,9 @@ pub struct MaintenanceConfig {
     /// Read rate of the scrub (`basalt.scrub-max-bytes-per-sec`); 0 turns it off.
     #[default(8 << 20)]
     pub scrub_bytes_per_second: u64,
+    /// Whether the scrub exceeds that rate as far as it must to finish within its interval.
+    #[default(true)]
+    pub scrub_keeps_interval: bool,
     /// Time between two passes of the scrub (`basalt.scrub-interval`).
     #[default(Duration::from_secs(24 * 3600))]
     pub scrub_interval: Duration,
@@ -219,6 +222,9 @@ pub struct SnapshotConfig {
     /// core writes the batch itself, so this must stay small.
     #[default(64 << 10)]
     pub small_bytes: u64,
+    /// The file size at which the receiver starts another SST.
+    #[default(32 << 20)]
+    pub sst_bytes: u64,
 }
 
 impl SnapshotConfig {

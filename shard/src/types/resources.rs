@@ -34,6 +34,8 @@ pub struct NodeResources {
     pub snapshot_io: TokenBucket,
     /// The rate limit for GC reads and deletions.
     pub gc_io: TokenBucket,
+    /// The same limit for size scans. They take a whole region at once, behind which GC must not queue.
+    pub(crate) size_scan_io: TokenBucket,
     /// The CPU limit for TiDB's background tasks.
     pub background: Arc<BackgroundLimit>,
     /// Bytes used by in-memory pessimistic locks.
@@ -86,6 +88,7 @@ impl NodeResources {
             overload,
             slow_request_nanos: AtomicU64::new(u64::MAX),
             snapshot_io,
+            size_scan_io: TokenBucket::new(gc_io.rate(), gc_io.rate() / 10),
             gc_io,
             background: Arc::default(),
             lock_bytes,

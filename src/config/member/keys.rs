@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use crate::config::keys::{Key, keys};
-use crate::config::values::{addresses, list, path, size, string};
+use crate::config::values::{addresses, integer, list, path, size, string};
 
 keys! {
     /// Name of this member. Through a link named `pd-server`, the default is `pd-` and the host name.
@@ -37,4 +37,8 @@ keys! {
     /// Limit of the keys and values that clients store in PD, all of which are in memory. 0 selects the default.
     #[key("quota-backend-bytes", "size")]
     quota_backend_bytes: u64 = pd::PdConfig::default().quota_backend_bytes as u64,
+    /// Open connections from which clients are refused. Nodes, members and health checks have a reserve. 0 derives it
+    /// from the memory and the limit of open files.
+    #[key("max-connections", "integer")]
+    max_connections: u64 = 0,
 }

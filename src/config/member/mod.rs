@@ -11,14 +11,21 @@ use std::sync::Arc;
 use anyhow::{Result, bail, ensure};
 use serde_json::{Value, json};
 
+use super::connections::ConnectionRoom;
 use super::effective::nest;
 use super::load::{Loader, Setting};
-use super::{Config, Notes, Role, missing, online};
+use super::{Config, Machine, Notes, Role, missing, online};
 use crate::config::PdArgs;
 use crate::logging::LogFilter;
 
 const REPLICATION_MODE: &str = "replication-mode.replication-mode";
 const FORCE_NEW_CLUSTER: &str = "force-new-cluster";
+/// The open files of a member besides the connections that it accepts.
+const OTHER_FILES: u64 = 256;
+/// The machine's memory for each region that PD accepts.
+const MEMORY_PER_REGION: u64 = 4 << 10;
+/// With more regions, a Raft snapshot could exceed the size that members accept.
+const REGIONS_MAX: usize = 4_000_000;
 
 /// The configuration of a PD member.
 #[derive(Debug)]
@@ -69,6 +76,12 @@ impl MemberConfig {
         if own.quota_backend_bytes > 0 {
             server.quota_backend_bytes = usize::try_from(own.quota_backend_bytes).unwrap_or(usize::MAX);
         }
+        let machine = Machine::detect();
+        let files = machine.open_files.saturating_sub(OTHER_FILES).max(machine.open_files / 2);
+        let room = ConnectionRoom { files, memory_bytes: machine.memory_bytes, cores: 1 };
+        room.apply(("max-connections", own.max_connections), &mut server.server)?;
+        server.regions_max =
+            ((machine.memory_bytes / MEMORY_PER_REGION) as usize).clamp(server.regions_max, REGIONS_MAX);
         Ok((MemberConfig { server, shared, own }, loader.notes))
     }
 

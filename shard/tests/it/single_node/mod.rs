@@ -27,6 +27,7 @@ fn node_shared(store: StoreId, mailboxes: Vec<MailboxSender<CoreMessage>>) -> Ar
         api: ApiMode::V1,
         resources: unlimited(),
         small_snapshot_bytes: 0,
+        snapshot_sst_bytes: 32 << 20,
     })
 }
 

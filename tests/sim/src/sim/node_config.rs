@@ -139,7 +139,7 @@ fn draw_snapshot_config(seed: u64) -> SnapshotConfig {
         _ => SnapshotConfig::default().bytes_per_second,
     };
     let small_bytes = [0, prng.range(1, 4000), SnapshotConfig::default().small_bytes][prng.below(3) as usize];
-    SnapshotConfig { bytes_per_second, small_bytes }
+    SnapshotConfig { bytes_per_second, small_bytes, sst_bytes: 2000 + 8 * small_bytes }
 }
 
 /// Draws how many times the replay cap the log keeps for lagging followers.
