@@ -153,11 +153,15 @@ async fn receive(commands: &mut MailboxReceiver<ToCore>) -> Option<ToCore> {
 
 /// The maximum number of leader transfers that a shard starts per tick while the disk is full or slow.
 const TRANSFERS_PER_TICK: usize = 16;
+/// For how many latency windows the disk must be slow before leaders leave. If all disks slow down together, the other
+/// stores report that up to two windows later.
+const SLOW_WINDOWS: u32 = 3;
 
 /// Ticks the shards, bounds their entry caches, and transfers leaders away while the disk is full or slow. If Raft needs no
 /// ticks, the interval is one second. That suffices for age-based flushes and TTL expiry, and lets an idle core sleep.
 async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
+    let mut slow_for = Duration::ZERO;
     loop {
         node.source.tick(executor::unix_time().seconds());
         let shards = host.shards();
@@ -165,13 +169,15 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
         let tick = raft_tick.unwrap_or(SECOND);
         executor::sleep(tick).await;
         let is_full = host.node.resources.disk.usage() > DiskUsage::Normal;
+        let is_slow = host.node.resources.is_log_slow.load(Ordering::Relaxed);
+        slow_for = if is_slow { slow_for + tick } else { Duration::ZERO };
         for shard in shards {
             shard::raft::watch_log(&shard, tick);
             shard::raft::trim_entry_cache(&shard);
             shard.tick();
             if is_full {
                 shard::raft::evict_leaders_for_space(&shard, TRANSFERS_PER_TICK);
-            } else if host.node.resources.is_log_slow.load(Ordering::Relaxed) {
+            } else if slow_for > shard.ctx.config.log_latency_window * SLOW_WINDOWS {
                 shard::raft::evict_leaders_for_speed(&shard, TRANSFERS_PER_TICK);
             }
         }

@@ -370,7 +370,11 @@ fn a_lightly_used_region_fails_over_within_a_second() {
 
 #[test]
 fn leaders_leave_a_slow_disk_unless_most_disks_are_slow() {
-    assert_eq!([0, 1, 2].map(|followers| three_quiet_nodes(0).slow_down_leader_disk(followers)), [true, false, false]);
+    // The seeds differ in which store notices its slow disk first.
+    for seed in 0..6 {
+        let moved = [0, 1, 2].map(|followers| three_quiet_nodes(seed).slow_down_leader_disk(followers));
+        assert_eq!(moved, [true, false, false], "seed {seed}");
+    }
 }
 
 #[test]
