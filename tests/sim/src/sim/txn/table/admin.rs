@@ -13,16 +13,28 @@ use crate::sim::backup_client::{self, Mode, Selection};
 use crate::sim::workload::count;
 
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a prepared flashback waits for the safe point to reach it.
+const GC_WAIT: Duration = Duration::from_secs(8);
 
 impl Table {
     /// Returns the rows of one region to a past version. Nothing keeps the safe point below that version.
     pub(super) async fn flash_back(&self) {
         let (hold, version) = (self.holds().hold(), self.draw_moment());
+        let races_gc = self.history.plan.has(Feature::Gc) && !self.client.one_in(3);
+        if races_gc {
+            // Every row of the version becomes garbage.
+            let keys = self.keys_in(&self.key(0), &self.key(ROWS));
+            self.commit(keys.into_iter().map(|key| (key, Some(self.draw_value()))).collect()).await;
+        }
         let (start, start_ts) = (self.key(self.client.below(ROWS / 2)), self.timestamp().await);
         hold.raise(start_ts - 1);
         let (end, error) = self.prepare_flashback(&start, version, start_ts).await;
         if !error.is_empty() {
             self.check_refusal(version, &error);
+        }
+        let deadline = executor::now() + GC_WAIT;
+        while races_gc && error.is_empty() && self.holds().safe_point() < start_ts - 1 && executor::now() < deadline {
+            executor::sleep(GC_WAIT / 50).await;
         }
         self.client.pause(if error.is_empty() { 3000 } else { 0 }).await;
         // The second phase also follows a refusal, because an earlier attempt may have closed the region.

@@ -101,7 +101,10 @@ impl Table {
         match self.client.below(24) {
             0..=2 if has(Feature::Imports) => self.import().await,
             // A flashback replaces any other in its region, so only one owner runs them.
-            3 if has(Feature::Flashback) && self.number == 0 => self.flash_back().await,
+            3 | 21 if has(Feature::Flashback) && self.number == 0 => {
+                self.flash_back().await;
+                drop(self.scan(self.timestamp().await, None).await);
+            }
             4 if has(Feature::DestroyRange) && self.client.one_in(2) => self.drop_table().await,
             5 if has(Feature::SharedLocks) => self.share_lock().await,
             6..=8 if has(Feature::Coprocessor) => drop(self.checksum(now).await),
