@@ -57,6 +57,9 @@ pub(crate) fn with_node(cores: usize, config: &str, test: impl AsyncFnOnce(&Node
     let (cluster, dir) = start(cores, "auto", config, &[]);
     block_on(async {
         let node = Node::connect(cluster, dir).await;
+        if config.contains("api-version = 2") {
+            node.wait_for_keyspace_split().await;
+        }
         test(&node).await;
         let Node { cluster, .. } = node;
         cluster.stop();
@@ -82,6 +85,17 @@ impl Node {
             pdpb::GetRegionRequest { header: self.header(), region_key: key.to_vec().into(), ..Default::default() };
         let response: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
         response.region.expect("a region for every key")
+    }
+
+    /// Waits for the split at the bounds of the default keyspace, which a node of API V2 makes in the background.
+    async fn wait_for_keyspace_split(&self) {
+        for _ in 0..3000 {
+            if self.region(b"y").await.start_key.starts_with(b"x") {
+                return;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+        panic!("the default keyspace has no regions of its own");
     }
 
     /// Returns the request context for `key`, which must be encoded as in PD.
