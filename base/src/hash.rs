@@ -49,7 +49,7 @@ const LANES: [u64; 4] = [0x243F_6A88_85A3_08D3, 0x1319_8A2E_0370_7344, 0xA409_38
 mod tests {
     use super::*;
 
-    /// Simulator reports contain these hashes, so they must be equal in every process and on every machine.
+    /// SSTs and simulator reports depend on these hashes, so they must be equal in every process and on every machine.
     #[test]
     fn hash_matches_known_vectors() {
         let bytes: Vec<u8> = (0..=255).collect();

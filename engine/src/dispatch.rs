@@ -11,7 +11,8 @@ use super::rocks::RocksEngine;
 use super::sim::SimEngine;
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
-    ExternalSstInfo, GcContext, IngestMode, ScrubCursor, SstBuilder, SstFile, Tier, TtlFilter, WriteError, WriteMode,
+    ExternalSstInfo, GcContext, IngestMode, ScrubCursor, SstBuilder, SstFile, TableProperties, Tier, TtlFilter,
+    WriteError, WriteMode,
 };
 
 /// A handle to one shard's database, which closes when the last clone, snapshot and iterator are dropped.
@@ -212,6 +213,12 @@ impl Engine {
     /// Returns the size on disk of each range of `cf`. Memtables are excluded: the shard tracks unflushed writes.
     pub fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         dispatch!(self, engine => engine.approximate_bytes(cf, ranges))
+    }
+
+    /// Returns the properties of the memtables and of all SSTs that may have data in `[start, end)` of the default or the
+    /// write CF. Returns `None` if an SST has none. Reads no data block. Blocks.
+    pub fn properties(&self, cf: Cf, start: &[u8], end: &[u8]) -> Option<Vec<TableProperties>> {
+        dispatch!(self, engine => engine.properties(cf, start, end))
     }
 
     /// Returns the size of the active memtables of all CFs, which a flush would write and free.

@@ -16,6 +16,7 @@ impl Config {
             stream_window_size: sizing.server.stream_window_bytes.into(),
             background_jobs: Some(sizing.background_jobs),
             backup_threads: Some(sizing.shard.backup.threads as u64),
+            gc_bytes_per_second: self.gc_bytes_per_second.or(Some(shard::GcConfig::default().bytes_per_second)),
             scrub_bytes_per_second: self
                 .scrub_bytes_per_second
                 .or(Some(shard::MaintenanceConfig::default().scrub_bytes_per_second)),

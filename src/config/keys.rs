@@ -383,7 +383,7 @@ keys! {
     #[key("basalt.gc-poll-interval", "duration")]
     gc_poll_interval: Duration = GcConfig::default().poll_interval,
     /// Bandwidth limit per node for the reads and deletes of GC, and again for size checks; at least 1 MiB, or 0 for no
-    /// limit.
+    /// limit. Default: 32 MiB. GC exceeds the default once the garbage that is due would take more than 10 minutes to read.
     #[key("basalt.gc-io-max-bytes-per-sec", "size")]
-    gc_bytes_per_second: u64 = GcConfig::default().bytes_per_second,
+    gc_bytes_per_second: Option<u64> = None,
 }

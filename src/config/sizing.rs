@@ -328,7 +328,8 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         gc: GcConfig {
             life_time: config.gc_life_time,
             poll_interval: config.gc_poll_interval,
-            bytes_per_second: config.gc_bytes_per_second,
+            bytes_per_second: config.gc_bytes_per_second.unwrap_or(GcConfig::default().bytes_per_second),
+            follows_backlog: config.gc_bytes_per_second.is_none(),
             ..GcConfig::default()
         },
         backup: shard::BackupConfig {

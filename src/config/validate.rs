@@ -39,7 +39,7 @@ impl Config {
         ensure!(self.flush_min_size >= MIB, "basalt.flush-min-size must be at least 1MiB");
         for (key, rate) in [
             ("server.snap-io-max-bytes-per-sec", self.snapshot_bytes_per_second),
-            ("basalt.gc-io-max-bytes-per-sec", self.gc_bytes_per_second),
+            ("basalt.gc-io-max-bytes-per-sec", self.gc_bytes_per_second.unwrap_or(0)),
             ("basalt.backup-io-max-bytes-per-sec", self.backup_bytes_per_second),
         ] {
             ensure!(rate == 0 || rate >= MIB, "{key} must be at least 1MiB, or 0 for no limit");

@@ -17,6 +17,7 @@ mod open;
 mod options;
 mod owned;
 mod partitioner;
+mod properties;
 mod repair;
 mod sst_handle;
 mod sst_reader;

@@ -178,6 +178,7 @@ fn cf_options(
     let mut cf_opts = Options::default().get_options_from_string(extra_options)?;
     cf_opts.set_block_based_table_factory(&table_options(cf, options, &cache.cache));
     memtable::install(&mut cf_opts);
+    super::properties::install(&mut cf_opts, cf);
     cf_opts.set_write_buffer_size(options.memtable_bytes_max);
     // Writes stall when all memtables but one await a flush. Flushes are serial, so this is slack for slow disks.
     cf_opts.set_max_write_buffer_number(6);
@@ -341,6 +342,7 @@ pub(super) fn external_sst_options(
     }
     let mut external = Options::default();
     external.set_block_based_table_factory(&table_options);
+    super::properties::install(&mut external, cf);
     external.set_compression_type(bottommost_compression(cf, options));
     if cf == Cf::Write {
         external.set_prefix_extractor(without_timestamp());

@@ -24,8 +24,8 @@ use bytes::Bytes;
 use mvcc::Cf;
 
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, IngestMode, Tier,
-    TtlFilter, WriteError, WriteMode,
+    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, IngestMode,
+    TableProperties, Tier, TtlFilter, WriteError, WriteMode,
 };
 
 use external::{ExternalFile, ExternalFiles};
@@ -304,6 +304,11 @@ impl SimEngine {
     pub(crate) fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         let disk = self.shared.disk.lock();
         ranges.iter().map(|(start, end)| disk.bytes_in(cf, start, end)).collect()
+    }
+
+    pub(crate) fn properties(&self, cf: Cf, start: &[u8], end: &[u8]) -> Option<Vec<TableProperties>> {
+        let store = self.shared.lock();
+        store.alive.then(|| store.properties(cf, start, end, &self.shared.disk.lock()))
     }
 
     pub(crate) fn memtable_bytes(&self) -> u64 {

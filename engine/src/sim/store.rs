@@ -10,10 +10,14 @@ use mvcc::{Cf, ReadError};
 
 use super::SimEngineFaults;
 use super::corrupt::CorruptFile;
+use crate::properties::{Collector, TableProperties};
 use crate::ttl::{TOMBSTONE_V2, TtlDecision, TtlFilter};
 use crate::{BatchOp, CorruptionReports, EncodedBatch, EngineError, IngestMode, Tier, WriteCompactionFilter};
 
 type CfMap<V> = BTreeMap<Bytes, V>;
+
+/// Dense enough for the small regions of simulations.
+const SAMPLE_INTERVAL: u64 = 128;
 
 /// The state on disk.
 #[derive(Clone, Debug, Default)]
@@ -215,6 +219,18 @@ impl Store {
         }
         self.memtable_bytes = 0;
         self.durable_sequence = self.sequence;
+    }
+
+    /// Describes three tables: the memtable, the durable values, and the values that those hide.
+    pub(super) fn properties(&self, cf: Cf, start: &[u8], end: &[u8], disk: &Durable) -> Vec<TableProperties> {
+        let (range, mut tables) = (bounds(start, end), [(); 3].map(|()| Collector::new(cf, SAMPLE_INTERVAL)));
+        for (key, value) in self.memtable[cf.index()].range::<[u8], _>(range) {
+            value.iter().for_each(|value| tables[0].add(key, value));
+        }
+        for (table, cfs) in tables[1..].iter_mut().zip([&disk.cfs, &disk.hidden]) {
+            cfs[cf.index()].range::<[u8], _>(range).for_each(|(key, value)| table.add(key, value));
+        }
+        tables.map(Collector::finish).into()
     }
 
     pub(super) fn overlaps_memtable(&self, cf: Cf, sst: &[(Bytes, Bytes)]) -> bool {

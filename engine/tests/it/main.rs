@@ -5,6 +5,7 @@ mod filters;
 mod link;
 mod memtable;
 mod page_cache;
+mod properties;
 mod rocks;
 mod sim;
 mod sst_stream;

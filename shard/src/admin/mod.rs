@@ -10,6 +10,7 @@ pub(crate) mod merge_abort;
 pub(crate) mod merge_commit;
 pub(crate) mod operator;
 pub(crate) mod region_size;
+mod size_sample;
 pub(crate) mod split;
 pub(crate) mod split_check;
 pub(crate) mod split_keys;

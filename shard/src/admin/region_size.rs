@@ -7,7 +7,8 @@ use base::RegionId;
 use executor::Class;
 use futures_channel::oneshot;
 
-use crate::admin::split_check::scan_region;
+use crate::admin::size_sample::SizeSample;
+use crate::admin::split_check::measure_region;
 use crate::peer::{Measured, PeerMeta, PeerState, Phase};
 use crate::raft::sst_bounds::aligns_splits;
 use crate::state::{Background, Purpose, RangePlan, Shard, StatsInput};
@@ -52,10 +53,15 @@ fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState, reply: oneshot::Send
     let (snapshot, ttl, region) = (plan.snapshot(&shard), shard.ctx.engine.ttl(), before.region.clone());
     executor::spawn_local(Class::Background, async move {
         let needs_files = aligns_splits(&config) && before.approximate_bytes >= config.region_max_bytes;
-        let engine = needs_files.then(|| shard.ctx.engine.clone());
+        let engine = shard.ctx.engine.clone();
+        // Before the first scan, the size may be that of compressed SSTs.
+        let ratio = if before.stats.measured_bytes.is_some() { 1 } else { 8 };
+        let may_be_large = before.approximate_bytes >= config.sampled_region_bytes / ratio;
         let scanned = snapshot.read(move |snapshot| {
-            let files = engine.and_then(|engine| engine.sst_files().ok()).unwrap_or_default();
-            scan_region(snapshot, &region, &config, ttl.as_ref(), &files)
+            let files = if needs_files { engine.sst_files().unwrap_or_default() } else { Vec::new() };
+            let range = engine::data_range(&region.start_key, &region.end_key);
+            let sample = may_be_large.then(|| SizeSample::take(&engine, snapshot, &range, config.sampled_region_bytes));
+            measure_region(snapshot, sample.transpose()?.unwrap_or_default(), &region, &config, ttl.as_ref(), &files)
         });
         let result = scanned.await.unwrap_or(Err(TaskError::Refused("the range has changed during the scan")));
         shard.inbox.push(StatsInput::Measured { plan, before, result, reply });
@@ -85,7 +91,7 @@ pub(crate) fn step_measured(
             return tracing::warn!(%region, %error, "failed to measure a region");
         }
     };
-    add(&shard.ctx.metrics.measured_bytes_total, measured.bytes);
+    add(&shard.ctx.metrics.measured_bytes_total, measured.read_bytes);
     let reported = peer.reported_bytes(&shard.ctx);
     peer.activity.checks.record_scan(before.stats.measured_bytes, &measured);
     peer.meta.record_scan(&measured, before);
@@ -97,7 +103,7 @@ pub(crate) fn step_measured(
     drop(peers);
     save_stats(shard, region);
     // Most callers do not wait.
-    let _ = reply.send(measured.bytes + measured.expired_bytes);
+    let _ = reply.send(measured.read_bytes);
 }
 
 /// Marks the sizes of the regions in `[start, end)` as unknown, also in the engine.

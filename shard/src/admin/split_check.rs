@@ -1,11 +1,12 @@
-//! Scans a region to find its size and its split keys.
+//! Finds the size and the split keys of a region.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use engine::{EngineSnapshot, SstFile, Tier, TtlFilter, data_range};
+use engine::{EngineSnapshot, SstFile, Tier, TtlFilter, data_range, entry_bytes};
 use mvcc::Cf;
 use proto::metapb;
 
+use crate::admin::size_sample::{CfSample, SizeSample, Weight};
 use crate::admin::split_keys::without_timestamp;
 use crate::peer::Measured;
 use crate::types::{ShardConfig, TaskError};
@@ -15,27 +16,29 @@ struct CfSize {
     bytes: u64,
     keys: u64,
     expired_bytes: u64,
+    scanned_bytes: u64,
     /// Bytes by the time of their expiry, rounded up.
     expiring: BTreeMap<u64, u64>,
     split_keys: Vec<Vec<u8>>,
 }
 
-/// Scans a region. Reads every block once, so it must run on the blocking pool.
+/// Measures a region. Scans the CFs that `sample` lacks, so it must run on the blocking pool.
 ///
 /// Split keys come from the largest CF, one per `region_split_bytes`. With too many write records they come from the
 /// write CF, one per `region_split_bytes` or `region_split_keys`, whichever is reached first. There are at most
 /// `batch_split_limit`. If the last part would have less than half of that size, it joins the previous part. A part
-/// ends up to an eighth early where one of `files` does, so that it shares no SST with the next.
-pub(crate) fn scan_region(
+/// ends up to an eighth early where one of `files` does, so that it shares no SST with the next; a quarter in a sample.
+pub(super) fn measure_region(
     snapshot: &EngineSnapshot,
+    sample: SizeSample,
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
     files: &[SstFile],
 ) -> Result<Measured, TaskError> {
-    let default = measure_cf(snapshot, Cf::Default, region, config, ttl, files)?;
-    let lock = measure_cf(snapshot, Cf::Lock, region, config, None, files)?;
-    let write = measure_cf(snapshot, Cf::Write, region, config, None, files)?;
+    let default = measure_cf(snapshot, Cf::Default, sample.default, region, config, ttl, files)?;
+    let lock = measure_cf(snapshot, Cf::Lock, None, region, config, None, files)?;
+    let write = measure_cf(snapshot, Cf::Write, sample.write, region, config, None, files)?;
     let bytes = default.bytes + lock.bytes + write.bytes;
     let mut expired = 0;
     let mut total = Measured {
@@ -48,6 +51,7 @@ pub(crate) fn scan_region(
             (expired >= bytes / 16).then_some(*at)
         }),
         split_keys: Vec::new(),
+        read_bytes: sample.read_bytes + default.scanned_bytes + lock.scanned_bytes + write.scanned_bytes,
     };
     let transactional = write.keys + lock.keys > 0;
     let source = match () {
@@ -158,45 +162,61 @@ impl Sample {
     }
 }
 
-/// Scans one CF of a region for its size, its expiring values and its candidate split keys.
+/// Finds the size, the expiring values and the candidate split keys of one CF, in `sample` or else by a scan.
 fn measure_cf(
     snapshot: &EngineSnapshot,
     cf: Cf,
+    sample: Option<CfSample>,
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
     files: &[SstFile],
 ) -> Result<CfSize, TaskError> {
     let (lower, upper) = data_range(&region.start_key, &region.end_key);
-    let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
     let mut cf_size = CfSize::default();
     let split_keys = if cf == Cf::Write { config.region_split_keys } else { u64::MAX };
     let (mut part_bytes, mut part_keys, now) = (0, 0, ttl.map_or(0, TtlFilter::now));
-    let file_ends: BTreeSet<&[u8]> = files.iter().filter(|file| file.cf == cf).map(|file| &file.last[..]).collect();
-    let mut ends_early = false;
-    let mut at = iter.seek(&lower)?;
-    while let Some((key, value)) = at {
-        let size = (key.len() - 1 + value.len()) as u64;
-        let expiry = ttl.and_then(|ttl| ttl.expiry(key, value));
-        if expiry.is_some_and(|expiry| expiry <= now) {
-            cf_size.expired_bytes += size;
-        } else {
-            if let Some(expiry) = expiry {
-                // Round the expiry up by at most an eighth of the remaining TTL, so that the map stays small.
-                let step = 1 << (expiry - now).ilog2().saturating_sub(3);
-                *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += size;
+    let mut file_ends = Vec::from_iter(files.iter().filter(|file| file.cf == cf).map(|file| &file.last[..]));
+    file_ends.sort_unstable();
+    let mut file_ends = file_ends.into_iter().peekable();
+    let early_bytes = config.region_split_bytes / 8 * if sample.is_some() { 6 } else { 7 };
+    let mut add = |key: &[u8], Weight { bytes, entries, expiry }| -> Result<(), TaskError> {
+        if let Some(expiry) = expiry {
+            if expiry <= now {
+                cf_size.expired_bytes += bytes;
+                return Ok(());
             }
-            if ends_early || part_bytes >= config.region_split_bytes || part_keys >= split_keys {
-                cf_size.split_keys.push(key[1..].to_vec());
-                (part_bytes, part_keys) = (0, 0);
-            }
-            cf_size.bytes += size;
-            cf_size.keys += 1;
-            part_bytes += size;
-            part_keys += 1;
-            ends_early = part_bytes >= config.region_split_bytes / 8 * 7 && file_ends.contains(key);
+            // Round the expiry up by at most an eighth of the remaining TTL, so that the map stays small.
+            let step = 1 << (expiry - now).ilog2().saturating_sub(3);
+            *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += bytes;
         }
-        at = iter.next()?;
+        let passed = std::iter::from_fn(|| file_ends.next_if(|end| *end < key)).last();
+        let bound = match passed.filter(|_| part_bytes >= early_bytes.max(1)) {
+            Some(end) => {
+                let mut after = snapshot.iter(cf, &[end, &[0]].concat(), &upper, Tier::Disk, false);
+                after.first()?.map(|(next, _)| next[1..].to_vec())
+            }
+            None => (part_bytes >= config.region_split_bytes || part_keys >= split_keys).then(|| key[1..].to_vec()),
+        };
+        if let Some(bound) = bound {
+            cf_size.split_keys.push(bound);
+            (part_bytes, part_keys) = (0, 0);
+        }
+        (cf_size.bytes, cf_size.keys) = (cf_size.bytes + bytes, cf_size.keys + entries);
+        (part_bytes, part_keys) = (part_bytes + bytes, part_keys + entries);
+        Ok(())
+    };
+    if let Some(sample) = sample {
+        sample.iter().try_for_each(|(key, weight)| add(key, *weight))?;
+    } else {
+        let mut iter = snapshot.iter(cf, &lower, &upper, Tier::Disk, false);
+        let mut at = iter.seek(&lower)?;
+        while let Some((key, value)) = at {
+            let expiry = ttl.and_then(|ttl| ttl.expiry(key, value));
+            add(key, Weight { bytes: entry_bytes(key, value), entries: 1, expiry })?;
+            at = iter.next()?;
+        }
+        cf_size.scanned_bytes = cf_size.bytes + cf_size.expired_bytes;
     }
     if part_bytes < config.region_split_bytes / 2 && part_keys < split_keys / 2 && cf_size.split_keys.len() > 1 {
         cf_size.split_keys.pop();
@@ -258,8 +278,40 @@ mod tests {
                 bytes: 0,
                 checksum: None,
             };
-            let measured = scan_region(&engine.snapshot(), &Default::default(), &config, None, &[file]).expect("scans");
+            let measured =
+                measure_region(&engine.snapshot(), SizeSample::default(), &Default::default(), &config, None, &[file])
+                    .expect("scans");
             assert_eq!(measured.split_keys, [[split]]);
         }
+    }
+
+    #[test]
+    fn a_sample_follows_overwrites_and_deletes_and_reads_little() {
+        use engine::rocks::{BlockCache, RocksEngine};
+        let dir = tempfile::tempdir().expect("a directory");
+        let opened = RocksEngine::open(dir.path(), &BlockCache::new(1 << 20), &Default::default());
+        let engine = engine::Engine::from(opened.expect("opens"));
+        let key = |number: u32| [&b"z"[..], &number.to_be_bytes()].concat();
+        let config = ShardConfig { region_split_bytes: 100 << 20, region_max_bytes: 130 << 20, ..Default::default() };
+        let check = |what: &str, change: &dyn Fn(&mut engine::EncodedBatch)| {
+            engine.flush().expect("flushes");
+            let mut batch = engine.batch();
+            change(&mut batch);
+            engine.write(batch, engine::WriteMode::Blocking).expect("writes");
+            let snapshot = engine.snapshot();
+            let sample = SizeSample::take(&engine, &snapshot, &data_range(b"", b""), 32 << 20).expect("samples");
+            let [sampled, scanned] = [sample, SizeSample::default()].map(|sample| {
+                measure_region(&snapshot, sample, &Default::default(), &config, None, &[]).expect("reads")
+            });
+            assert!(sampled.bytes.abs_diff(scanned.bytes) <= scanned.bytes / 5, "{what}: {sampled:?}, {scanned:?}");
+            assert!(sampled.entries.abs_diff(scanned.entries) <= scanned.entries / 5, "{what}: {sampled:?}");
+            assert!(sampled.read_bytes < 4 << 20, "{what}: {sampled:?}");
+            assert_eq!(sampled.split_keys.len(), scanned.split_keys.len(), "{what}");
+        };
+        for (what, len) in [("memtables", 4000), ("same values", 4000), ("smaller values", 2500)] {
+            check(what, &|batch| (0..40_000).for_each(|number| batch.put(Cf::Default, &key(number), &vec![0; len])));
+        }
+        check("deletes", &|batch| (0..40_000).step_by(3).for_each(|number| batch.delete(Cf::Default, &key(number))));
+        check("a deleted range", &|batch| batch.delete_range(Cf::Default, &key(5), &key(40_000)));
     }
 }

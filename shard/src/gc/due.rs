@@ -40,12 +40,14 @@ pub fn record_scan(shard: &Shard, region: RegionId, scanned: u64, found: u64) {
     }
 }
 
-/// Returns the regions that are due for a sweep, ordered by skipped entries and then by garbage, descending.
-pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecDeque<RegionId> {
+/// Returns the regions that are due for a sweep, ordered by skipped entries and then by garbage, descending. Also
+/// returns their garbage.
+pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> (VecDeque<RegionId>, u64) {
     let mut due: Vec<(u64, u64, RegionId)> = Vec::new();
     check_peers_in_slices(shard, Check::Gc, |region, peer| {
         due.extend(
-            due_bytes(shard, peer, safe_points).map(|bytes| (peer.activity.garbage.skipped.get(), bytes, region)),
+            due_bytes(shard, peer, safe_points)
+                .map(|bytes| (peer.activity.garbage.skipped.get(), bytes.min(peer.meta.approximate_bytes), region)),
         );
         let safe_point = safe_points.for_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
         let is_due = safe_point > 0 && due_bytes_at(peer, safe_point).is_some();
@@ -56,7 +58,7 @@ pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> VecD
     })
     .await;
     due.sort_unstable_by(|a, b| b.cmp(a));
-    due.into_iter().map(|(.., region)| region).collect()
+    (due.iter().map(|(.., region)| *region).collect(), due.iter().map(|(_, bytes, _)| bytes).sum())
 }
 
 /// Returns a region's estimated bytes of garbage, if a sweep is due.
@@ -72,7 +74,7 @@ pub(crate) fn due_bytes(shard: &Shard, peer: &PeerState, safe_points: &SafePoint
 /// Returns the estimated bytes of garbage at `safe_point`, if they justify a sweep.
 fn due_bytes_at(peer: &PeerState, safe_point: u64) -> Option<u64> {
     let meta = &peer.meta;
-    // Without an estimate of the garbage, a sweep is due. That sweep produces the estimate.
+    // Without an estimate of the garbage, the region is due. The worker then produces one.
     let Some(forecast) = &meta.stats.garbage else { return Some(0) };
     let bytes = forecast.bytes_at(safe_point);
     let is_due = bytes >= meta.approximate_bytes / GARBAGE_FRACTION

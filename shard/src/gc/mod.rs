@@ -1,6 +1,7 @@
 //! Garbage collection of old versions. A sweep is one scan of a region that deletes its garbage.
 
 pub(crate) mod due;
+mod estimate;
 pub(crate) mod safe_point;
 mod sweep;
 pub(crate) mod worker;

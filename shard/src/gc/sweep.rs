@@ -160,7 +160,9 @@ impl Sweeper {
             let (after, deletes) = (sweep.stats(), sweep.drain());
             add(&ctx.metrics.gc_scanned_total, after.records - before.records);
             let bytes = deletes.iter().map(Modify::data_bytes).sum::<usize>() as u64;
-            let mut wait = ctx.resources.gc_io.take(executor::now(), after.bytes - before.bytes + bytes);
+            let (resources, io_bytes) = (&ctx.resources, after.bytes - before.bytes + bytes);
+            let charged = resources.gc_backlog.discount(io_bytes, resources.gc_io.rate());
+            let mut wait = resources.gc_io.take(executor::now(), charged);
             if outlives_peer {
                 // The injected bug also keeps the slice's deletions over the pause.
                 executor::sleep(std::mem::take(&mut wait)).await;

@@ -12,7 +12,8 @@
 //!
 //! The engine orders GC batches with all other writes, so a crash leaves a prefix, and a later sweep repeats the lost
 //! deletions. Replayed entries restore their writes in the original order, which yields a valid state from before or
-//! during the sweep. A region that arrives by migration or snapshot is swept once.
+//! during the sweep. A region that arrives by migration or snapshot is swept once, unless its SST properties show
+//! little garbage.
 //!
 //! A batch is written only while its peer is serving, and only to the data that it was planned for (see `sweep`). A
 //! migration or snapshot that has read the data earlier merely carries some garbage along.
@@ -36,6 +37,7 @@ use mvcc::raw::RawSweep;
 use mvcc::txn::{Sweep, TimeStamp, key};
 
 use crate::gc::due::{due_bytes, due_regions};
+use crate::gc::estimate::{estimate, needs_estimate};
 use crate::gc::sweep::Sweeper;
 use crate::state::{Background, Check, Shard, StatsInput};
 use crate::types::{InjectedBug, TaskError, add};
@@ -59,7 +61,7 @@ impl GcWorker {
 
     /// Runs the GC worker until the shard closes.
     pub(crate) async fn run(self) {
-        let mut due = VecDeque::new();
+        let (mut due, mut backlog) = (VecDeque::new(), None);
         // `round` holds the safe points from which `due` was last computed.
         let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::<SafePoints>::default());
         while !self.shard.run_state.is_closing() {
@@ -78,6 +80,7 @@ impl GcWorker {
             } else if let Some(region) = hot().or_else(|| due.pop_front()) {
                 self.collect_region(region, &safe_points).await
             } else {
+                drop(backlog.take());
                 // A replica that is catching up always has new garbage, so pause between rounds.
                 if round == safe_points {
                     self.wait_for_gc_work().await;
@@ -85,7 +88,10 @@ impl GcWorker {
                 if std::mem::replace(&mut round, garbage.safe_points().unwrap_or(safe_points)) != round {
                     self.shard.peers.checks.transfer(Check::LaterGc, Check::Gc);
                 }
-                due = due_regions(&self.shard, &round).await;
+                let bytes;
+                (due, bytes) = due_regions(&self.shard, &round).await;
+                let ctx = &self.shard.ctx;
+                backlog = ctx.config.gc.follows_backlog.then(|| ctx.resources.gc_backlog.add(bytes));
                 Ok(())
             };
             if let Err(error) = result {
@@ -102,21 +108,26 @@ impl GcWorker {
         }
     }
 
-    /// Sweeps `region` if it is still due, and replaces its garbage estimate with the sweep's.
+    /// Sweeps `region` if it is still due, and replaces its garbage estimate with the sweep's. A large region
+    /// without an estimate only gets one, and may be due in the next round.
     async fn collect_region(&self, region: RegionId, safe_points: &SafePoints) -> Result<(), TaskError> {
-        let (range, row_bytes) = {
+        let (range, row_bytes, is_estimated) = {
             let mut peers = self.shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region).filter(|peer| due_bytes(&self.shard, peer, safe_points).is_some())
             else {
                 return Ok(());
             };
+            let is_estimated = needs_estimate(&self.shard, &peer.meta);
             peer.activity.garbage.skipped.set(0);
             (peer.meta.stats.garbage, peer.meta.stats.is_sweeping) = (Some(GarbageForecast::default()), true);
-            (peer.meta.region.clone(), peer.meta.row_bytes())
+            (peer.meta.region.clone(), peer.meta.row_bytes(), is_estimated)
         };
         let (start, end) = (&range.start_key, &range.end_key);
         let safe_point = safe_points.for_range(start, end);
         let swept = async {
+            if is_estimated && let Some(forecast) = estimate(&self.shard, region, safe_point).await {
+                return Ok(Some(forecast));
+            }
             let txn =
                 |from: &[u8]| Sweep::new(self.sweep_point(safe_point), from, end).with_long_value_bytes(row_bytes);
             let Some(mut forecast) = self.sweeper.sweep(&range, safe_point, start, txn).await? else { return Ok(None) };
@@ -125,6 +136,7 @@ impl GcWorker {
                 let Some(raw) = self.sweeper.sweep(&range, safe_point, start, raw).await? else { return Ok(None) };
                 forecast.append(&raw);
             }
+            add(&self.shard.ctx.metrics.gc_regions_total, 1);
             Ok::<_, TaskError>(Some(forecast))
         }
         .await;
@@ -136,7 +148,6 @@ impl GcWorker {
             match (&swept, &mut stats.garbage) {
                 (Ok(Some(forecast)), Some(written)) => {
                     written.append(forecast);
-                    add(&self.shard.ctx.metrics.gc_regions_total, 1);
                     self.shard.inbox.push(StatsInput::Save(region));
                 }
                 _ => stats.garbage = None,

@@ -25,6 +25,9 @@ const BUSY_DRIFT: u64 = 2;
 /// An idle region is rescanned when its size may be off by 1/N.
 const IDLE_DRIFT: u64 = 16;
 
+/// The same for a region whose size is an estimate anyway.
+const SAMPLED_IDLE_DRIFT: u64 = 4;
+
 /// A region up to this size is rescanned after any range delete, without estimating the deleted bytes.
 const SMALL_REGION_BYTES: u64 = 16 << 20;
 
@@ -149,7 +152,8 @@ impl Maintenance {
                 std::mem::replace(&mut checks.applied_index, peer.meta.applied_index) == checks.applied_index;
             let may_shrink = !stats.deleted_ranges.is_empty() || stats.expires_at.is_some();
             regions.extend((may_shrink || stats.drift_bytes > 0).then_some(region));
-            let is_accurate = stats.measured_bytes.is_some_and(|measured| stats.drift_bytes <= measured / IDLE_DRIFT);
+            let is_accurate =
+                stats.measured_bytes.is_some_and(|measured| stats.drift_bytes <= self.tolerance(measured, true));
             may_shrink || !is_accurate || !checks.is_idle
         })
         .await;
@@ -166,13 +170,19 @@ impl Maintenance {
                     stats.drift_bytes = drift_bytes;
                     stats.deleted_ranges.clear();
                 }
-                let fraction = if checks.is_idle { IDLE_DRIFT } else { BUSY_DRIFT };
-                stats.measured_bytes.is_some_and(|measured| drift_bytes > measured / fraction)
+                stats.measured_bytes.is_some_and(|measured| drift_bytes > self.tolerance(measured, checks.is_idle))
             });
             if is_due {
                 self.measure_paced(region).await;
             }
         }
+    }
+
+    /// Returns the drift that a region may have without another scan.
+    fn tolerance(&self, measured_bytes: u64, is_idle: bool) -> u64 {
+        let is_sampled = measured_bytes >= self.shard.ctx.config.sampled_region_bytes;
+        let idle_drift = if is_sampled { SAMPLED_IDLE_DRIFT } else { IDLE_DRIFT };
+        measured_bytes / if is_idle { idle_drift } else { BUSY_DRIFT }
     }
 
     /// Estimates the bytes that range deletes have removed from a region since its last scan.

@@ -1,7 +1,8 @@
 //! A region's size and garbage estimates. They are stored with the apply state, so a restart scans nothing.
 //!
-//! A scan measures the size. Between scans puts are added to it, and `drift_bytes` bounds the error that overwrites and
-//! deletes may have caused. The maintenance task scans again when that error is significant.
+//! A scan measures the size; in a large region it reads only a sample. Between scans puts are added to the size, and
+//! `drift_bytes` bounds the error that overwrites and deletes may have caused.
+//! The maintenance task scans again when that error is significant.
 
 use std::cell::Cell;
 
@@ -260,6 +261,8 @@ pub struct Measured {
     pub expires_at: Option<u64>,
     /// Split keys in ascending order; empty unless the region is too large.
     pub split_keys: Vec<Vec<u8>>,
+    /// The bytes that were read to find this out.
+    pub read_bytes: u64,
 }
 
 /// A peer's in-memory GC state. Its estimate of garbage is in `RegionStats`, which is stored with the apply state.

@@ -32,6 +32,9 @@ pub struct ShardConfig {
     /// Maximum split keys per split (`coprocessor.batch-split-limit`). The next check splits the rest.
     #[default(10)]
     pub batch_split_limit: usize,
+    /// From this size, a region's size and garbage are estimated from SST properties. PD merges only smaller regions.
+    #[default(64 << 20)]
+    pub sampled_region_bytes: u64,
     /// When and where hot regions are split.
     pub load_split: LoadSplitConfig,
     /// Maximum bytes of log per shard that a restart has to replay. 256 MiB replay within seconds.
@@ -292,6 +295,9 @@ pub struct GcConfig {
     /// is a third of that for snapshots, because GC runs continuously.
     #[default(32 << 20)]
     pub bytes_per_second: u64,
+    /// Whether GC exceeds that rate in proportion to the garbage that is due.
+    #[default(true)]
+    pub follows_backlog: bool,
     /// Records that a sweep scans per blocking-pool job. The default takes a few milliseconds from memory.
     #[default(4096)]
     pub slice_records: u64,

@@ -45,7 +45,7 @@ base::metrics! {
         Counter gc_scanned_total "Write records that GC scanned.";
         Counter gc_deleted_total "Write records that the GC worker deleted, with their values.";
         Counter gc_regions_total "Region sweeps that GC completed.";
-        Counter measured_bytes_total "Bytes of keys and values found by region size scans.";
+        Counter measured_bytes_total "Bytes read by region size scans. A sampled key counts as at least 8 KiB.";
         Counter compactions_total "Ranges that were compacted for their dead data.";
         Counter throttled_writes_total "Writes that were delayed or refused for compaction debt.";
         Counter scrubbed_bytes_total "Bytes that the scrub has verified.";

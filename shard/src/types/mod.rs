@@ -7,6 +7,7 @@ pub(crate) mod context;
 pub(crate) mod destroyed_ranges;
 pub(crate) mod disk_usage;
 pub(crate) mod error;
+pub(crate) mod gc_backlog;
 pub(crate) mod histogram;
 pub(crate) mod injected_bug;
 pub(crate) mod key_limit;

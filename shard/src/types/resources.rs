@@ -9,6 +9,7 @@ use crate::staging::{Downloads, ImportSwitches, Staging};
 use crate::types::background_limit::BackgroundLimit;
 use crate::types::destroyed_ranges::DestroyedRanges;
 use crate::types::disk_usage::DiskGauge;
+use crate::types::gc_backlog::GcBacklog;
 use crate::types::liveness::Liveness;
 use crate::types::log_budget::LogBudget;
 use crate::types::overload::OverloadGauge;
@@ -34,6 +35,7 @@ pub struct NodeResources {
     pub snapshot_io: TokenBucket,
     /// The rate limit for GC reads and deletions.
     pub gc_io: TokenBucket,
+    pub(crate) gc_backlog: GcBacklog,
     /// The same limit for size scans. They take a whole region at once, behind which GC must not queue.
     pub(crate) size_scan_io: TokenBucket,
     /// The CPU limit for TiDB's background tasks.
@@ -90,6 +92,7 @@ impl NodeResources {
             snapshot_io,
             size_scan_io: TokenBucket::new(gc_io.rate(), gc_io.rate() / 10),
             gc_io,
+            gc_backlog: GcBacklog::default(),
             background: Arc::default(),
             lock_bytes,
             has_oversize_response: AtomicBool::new(false),

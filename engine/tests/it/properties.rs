@@ -1,0 +1,45 @@
+//! The table properties of SSTs from each source.
+
+use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
+use engine::{Engine, WriteMode};
+use mvcc::Cf;
+use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
+
+fn record(row: u8, ts: u64, kind: WriteKind) -> (Vec<u8>, Vec<u8>) {
+    let key = base::keys::data_key(&key::versioned(&key::encode(&[row]), TimeStamp(ts)));
+    (key, WriteRecord::new(kind, TimeStamp(1), None).encode().to_vec())
+}
+
+#[test]
+fn memtables_and_all_new_ssts_have_properties() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (db, sst) = (dir.path().join("db"), [dir.path().join("sst")]);
+    let open =
+        || Engine::Rocks(RocksEngine::open(&db, &BlockCache::new(1 << 20), &RocksOptions::default()).expect("opens"));
+    let found = |engine: &Engine| {
+        let tables = engine.properties(Cf::Write, b"z", b"{")?.into_iter();
+        let mut found = Vec::from_iter(tables.filter_map(|t| Some((t.entries, t.old_records, t.min_ts?, t.max_ts?))));
+        found.sort_unstable();
+        Some(found)
+    };
+    let engine = open();
+    engine.build_sst(Cf::Write, &sst[0], [record(1, 5, WriteKind::Put), record(2, 3, WriteKind::Put)]).expect("built");
+    engine.ingest(Cf::Write, &sst).expect("ingested");
+    let (mut batch, (key, value)) = (engine.batch(), record(2, 9, WriteKind::Delete));
+    batch.put(Cf::Write, &key, &value);
+    engine.write(batch, WriteMode::Blocking).expect("written");
+    for _ in ["in the memtable", "flushed"] {
+        assert_eq!(found(&engine), Some(vec![(1, 1, 9, 9), (2, 0, 3, 5)]));
+        engine.flush().expect("flushed");
+    }
+    engine.compact(Cf::Write, b"", b"").expect("compacted");
+    drop(engine);
+    let engine = open();
+    assert_eq!(found(&engine), Some(vec![(3, 2, 3, 9)]));
+
+    // With the lock CF's options an SST gets no properties, like those of release 0.2.0.
+    engine.build_sst(Cf::Lock, &sst[0], [record(7, 5, WriteKind::Put)]).expect("built");
+    engine.ingest(Cf::Write, &sst).expect("ingested");
+    assert_eq!(found(&engine), None);
+    assert!(engine.properties(Cf::Write, b"z", b"z\x05").is_some());
+}
