@@ -3,13 +3,14 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 8] = [
+const SOURCES: [&str; 9] = [
     "src/rocks/file_system.cc",
     "src/rocks/full_disk.cc",
     "src/rocks/link.cc",
     "src/rocks/memtable/memtable.cc",
     "src/rocks/partitioner.cc",
     "src/rocks/properties.cc",
+    "src/rocks/rate_limiter.cc",
     "src/rocks/sst_reader.cc",
     "src/rocks/sst_stream.cc",
 ];

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::ShardId;
 use engine::rocks::{BlockCache, Compression, RocksEngine, RocksOptions};
-use engine::{Engine, RawFormat, TtlFilter};
+use engine::{DiskBudget, Engine, RawFormat, TtlFilter};
 use server::EngineSource;
 use shard::ApiMode;
 
@@ -22,6 +22,9 @@ pub struct RocksSource {
 impl EngineSource for RocksSource {
     fn open(&self, _shard: ShardId, dir: &Path) -> Result<Engine, String> {
         RocksEngine::open(dir, &self.cache, &self.options).map(Engine::Rocks).map_err(|error| error.to_string())
+    }
+    fn disk_budget(&self) -> Arc<DiskBudget> {
+        self.options.disk_budget.clone()
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);
@@ -52,6 +55,7 @@ impl RocksSource {
                 memtable_bytes_max: defaults.memtable_bytes_max.min(2 * sizing.shard.replay_cap_bytes as usize),
                 background_jobs: sizing.background_jobs as i32,
                 reads_page_cache: true,
+                disk_budget: Arc::default(),
                 partition_above_bytes: sizing.block_cache_bytes / sizing.cores as u64,
             },
             unix_seconds,

@@ -20,6 +20,7 @@
 
 mod batch;
 mod compaction_filter;
+mod disk_budget;
 mod dispatch;
 mod hook;
 mod horizons;
@@ -40,6 +41,7 @@ pub use mvcc::ReadError;
 
 pub use batch::{BatchOp, EncodedBatch};
 pub use compaction_filter::{FilterPauseGuard, GcContext, WriteCompactionFilter};
+pub use disk_budget::{DiskBudget, LogDelays};
 pub use dispatch::Engine;
 pub use hook::EngineHook;
 pub use horizons::{HorizonRecord, Horizons};

@@ -146,7 +146,7 @@ keys! {
     /// Cache of uncompressed SST blocks, shared by all cores. 0 selects the default. Default: 40% of the memory budget.
     #[key("storage.block-cache.capacity", "size_or_auto")]
     block_cache: Option<u64> = None,
-    /// Throttles writes while compactions lag.
+    /// Throttles writes while the compactions of this node lag, also in the regions that it follows.
     #[key("storage.flow-control.enable", "boolean")]
     flow_control: bool = MaintenanceConfig::default().flow_control,
     /// Number of overlapping level-0 files at which a shard throttles writes; at least 5. At three times as many it
@@ -357,6 +357,10 @@ keys! {
     /// 50 ms. With 0, the node sets a limit only while its writes queue at the disk.
     #[key("basalt.log-writes-per-second", "integer")]
     log_writes_per_second: u64 = 0,
+    /// Disk bandwidth per node for all background work, flushes and compactions included; at least 1 MiB, or 0 for no
+    /// fixed limit. The node lowers it while its Raft logs are slow.
+    #[key("basalt.background-io-max-bytes-per-sec", "size")]
+    background_bytes_per_second: u64 = 0,
     /// Read rate per node of the background verification of SST checksums. 0 disables it. Default: what a pass
     /// within `basalt.scrub-interval` needs, and at least 8 MiB.
     #[key("basalt.scrub-max-bytes-per-sec", "size")]

@@ -322,6 +322,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         latency_target: config.latency_target,
         slow_request_threshold: config.slow_request_threshold,
         log_writes_per_second: config.log_writes_per_second,
+        background_bytes_per_second: config.background_bytes_per_second,
         raft_connections: config.raft_connections as usize,
         hibernates: config.hibernate_regions,
         advance_ts_interval: config.advance_ts_interval,

@@ -131,6 +131,7 @@ fn invalid_values_are_rejected() {
         "[basalt]\nblock-size = 512",
         "[basalt]\nbottommost-compression = \"snappy\"",
         "[server]\nsnap-io-max-bytes-per-sec = \"1023KiB\"",
+        "[basalt]\nbackground-io-max-bytes-per-sec = \"1023KiB\"",
         "[basalt]\ngc-io-max-bytes-per-sec = \"1023KiB\"",
         "[basalt]\ngc-poll-interval = \"99ms\"",
         "[basalt]\ngc-life-time = \"999ms\"",

@@ -40,6 +40,7 @@ impl Config {
         for (key, rate) in [
             ("server.snap-io-max-bytes-per-sec", self.snapshot_bytes_per_second),
             ("basalt.gc-io-max-bytes-per-sec", self.gc_bytes_per_second.unwrap_or(0)),
+            ("basalt.background-io-max-bytes-per-sec", self.background_bytes_per_second),
             ("basalt.backup-io-max-bytes-per-sec", self.backup_bytes_per_second),
         ] {
             ensure!(rate == 0 || rate >= MIB, "{key} must be at least 1MiB, or 0 for no limit");

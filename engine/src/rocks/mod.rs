@@ -18,6 +18,7 @@ mod options;
 mod owned;
 mod partitioner;
 mod properties;
+mod rate_limiter;
 mod repair;
 mod sst_handle;
 mod sst_reader;

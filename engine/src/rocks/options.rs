@@ -16,7 +16,7 @@ use super::memtable;
 use super::partitioner::SstBounds;
 use super::throttle;
 use crate::ttl::TOMBSTONE_V2;
-use crate::{GcContext, TtlDecision, TtlFilter, WriteCompactionFilter};
+use crate::{DiskBudget, GcContext, TtlDecision, TtlFilter, WriteCompactionFilter};
 use mvcc::Cf;
 use mvcc::txn::key::TS_BYTES;
 
@@ -77,6 +77,8 @@ pub struct RocksOptions {
     /// partition, but a hit costs more. Default 1 GiB.
     #[default(1 << 30)]
     pub partition_above_bytes: u64,
+    /// The budget for the writes of flushes and compactions.
+    pub disk_budget: Arc<DiskBudget>,
 }
 
 /// A compression algorithm for SST blocks.
@@ -90,9 +92,10 @@ pub enum Compression {
 
 /// Returns the database-wide options.
 pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
-    // The binding has no setter for this. By default, dropping the last handle flushes on the dropping thread, which
-    // may be a core. `Engine::close` flushes explicitly instead.
-    let mut db = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
+    // The binding has no setters for these. By default, dropping the last handle flushes on the dropping thread, which
+    // may be a core. `Engine::close` flushes explicitly instead. Strict writeback bounds what a file queues at the disk.
+    let mut db =
+        Options::default().get_options_from_string("avoid_flush_during_shutdown=true;strict_bytes_per_sync=true")?;
     db.create_if_missing(true);
     db.create_missing_column_families(true);
     // Without a WAL, only atomic flushes keep the durable state a prefix of the write order across CFs.
@@ -122,6 +125,7 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     db.set_max_manifest_file_size(16 << 20);
     db.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, log));
     super::full_disk::install(&mut db);
+    super::rate_limiter::install(&mut db, &options.disk_budget);
     Ok(db)
 }
 

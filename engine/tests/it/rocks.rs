@@ -696,3 +696,17 @@ fn many_range_tombstones_trigger_a_flush() {
     };
     assert!((0..3000).any(is_flushed));
 }
+
+#[test]
+fn flushes_and_compactions_draw_on_the_disk_budget() {
+    let (dir, options) = (tempfile::tempdir().expect("a directory"), RocksOptions::default());
+    let engine = open_with(dir.path(), &options).expect("the database opens");
+    let mut batch = engine.batch();
+    batch.put(Cf::Default, b"zk", b"value");
+    engine.write(batch, WriteMode::Blocking).expect("written");
+    engine.flush().expect("flushed");
+    let flushed = engine.disk_bytes();
+    assert_eq!(options.disk_budget.bytes_total(), flushed);
+    engine.compact(Cf::Default, b"", b"").expect("compacted");
+    assert!(options.disk_budget.bytes_total() > flushed);
+}

@@ -202,7 +202,7 @@ mod tests {
             store: StoreId(1),
             mailboxes: vec![sender],
             api: ApiMode::V1,
-            resources: NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded()),
+            resources: NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded(), Default::default()),
             small_snapshot_bytes: 0,
             snapshot_sst_bytes: 32 << 20,
         };

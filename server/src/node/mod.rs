@@ -19,7 +19,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{CoreId, PeerId, RegionId, ShardId};
-use engine::Engine;
+use engine::{DiskBudget, Engine};
 use executor::{MailboxReceiver, MailboxSender};
 use service::backup::BackupWorkers;
 use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombstones};
@@ -31,6 +31,10 @@ use destroyed::DestroyedRangesFile;
 pub trait EngineSource: Send + Sync + 'static {
     /// Opens or creates the engine of `shard` in `dir`. Runs on the blocking pool.
     fn open(&self, shard: ShardId, dir: &Path) -> Result<Engine, String>;
+    /// Returns the budget that the engines use, for the other background work of the node. Called once per start.
+    fn disk_budget(&self) -> Arc<DiskBudget> {
+        Arc::default()
+    }
     /// Called before the directory of `shard` is deleted, for engines that keep their data elsewhere.
     fn on_removal(&self, _shard: ShardId) {}
     /// Receives the wall-clock time periodically, for TTL expiry.

@@ -182,11 +182,16 @@ async fn start_shards(
         store: ident.store_id.into(),
         mailboxes: node.mailboxes.clone(),
         api: node.config.api,
-        resources: shard::NodeResources::new(node.config.snapshots.bucket(), node.config.shard.gc.bucket()),
+        resources: shard::NodeResources::new(
+            node.config.snapshots.bucket(),
+            node.config.shard.gc.bucket(),
+            node.source.disk_budget(),
+        ),
         small_snapshot_bytes: node.config.snapshots.small_bytes,
         snapshot_sst_bytes: node.config.snapshots.sst_bytes,
     });
     crate::node::destroyed::load(node, &shared.resources).await;
+    shared.resources.disk_budget.set_limit(node.config.shard.background_bytes_per_second);
     shared.resources.overload.set_target(node.config.shard.latency_target);
     shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);
     send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;

@@ -79,6 +79,13 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const BACKGROUND_IO("basalt_background_io_", []) = |budget: engine::DiskBudget| {
+        Counter bytes_total "Bytes that background work has taken from the disk budget." = budget.bytes_total();
+        Gauge limit_bytes "The disk budget per second; 0 while it is unlimited." = budget.limit().unwrap_or(0);
+    }
+}
+
 /// Returns the declarations of all metrics of a node.
 pub fn metric_families() -> Vec<Family> {
     let shard = [ShardMetrics::TABLE.describe(), SHARD.describe(), TikvService::metric_families()];
@@ -87,6 +94,7 @@ pub fn metric_families() -> Vec<Family> {
         PdStreamMetrics::TABLE.describe(),
         BALANCER_METRICS.describe(),
         DISK_METRICS.describe(),
+        BACKGROUND_IO.describe(),
         CompareMetrics::TABLE.describe(),
     ];
     let process = [THREAD.describe(), MEMORY.describe(), PROCESS.describe(), TLS_RELOAD_METRICS.describe()];
@@ -115,6 +123,7 @@ pub(crate) fn core_metrics(
     if let Some(coordinator) = coordinator {
         families.extend(PdStreamMetrics::TABLE.read(&coordinator.pd_metrics, &[core]));
         families.extend(CompareMetrics::TABLE.read(&coordinator.compare_metrics, &[core]));
+        families.extend(BACKGROUND_IO.read(&host.node.resources.disk_budget, &[]));
         families.extend(BALANCER_METRICS.read(&coordinator.balancer, &[core]));
         families.extend(coordinator.disk.get().iter().flat_map(|report| DISK_METRICS.read(report, &[])));
     }

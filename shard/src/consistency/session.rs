@@ -171,7 +171,8 @@ pub async fn hash(
         let read_bytes;
         (hasher, read_bytes) = hasher.advance(shard.ctx.config.compare.slice_bytes).await?;
         add(&shard.ctx.metrics.compared_bytes_total, read_bytes);
-        let pause = if request.is_urgent { Duration::ZERO } else { bandwidth.take(executor::now(), read_bytes) };
+        let take = |now| bandwidth.take(now, read_bytes).max(shard.ctx.resources.disk_budget.take(now, read_bytes));
+        let pause = if request.is_urgent { Duration::ZERO } else { take(executor::now()) };
         if hasher.hash().is_some() || executor::now() + pause >= deadline {
             break pause;
         }

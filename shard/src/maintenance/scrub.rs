@@ -70,7 +70,8 @@ async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket) {
         let work = move || (engine.scrub(&file, &mut cursor, SLICE_BYTES), file, cursor);
         (is_done, file, cursor) = executor::blocking(Class::Background, work).await;
         add(&shard.ctx.metrics.scrubbed_bytes_total, cursor.bytes - before);
-        let wait = bandwidth.take(executor::now(), cursor.bytes - before);
+        let (now, bytes) = (executor::now(), cursor.bytes - before);
+        let wait = bandwidth.take(now, bytes).max(shard.ctx.resources.disk_budget.take(now, bytes));
         if !wait.is_zero() {
             let _ = executor::timeout(wait, shard.run_state.wait_for_wake(Background::Scrub)).await;
         }

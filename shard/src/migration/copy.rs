@@ -9,6 +9,7 @@ use mvcc::Cf;
 use proto::metapb;
 
 use crate::migration::link::link;
+use crate::peer::Phase;
 use crate::router::control::{Control, MigrationMessage, MigrationReply};
 use crate::router::core::CoreHost;
 use crate::router::message::{ReplyReceiver, reply};
@@ -85,6 +86,11 @@ async fn send_data(
         let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &start, &end, chunk_bytes);
         let entries;
         (entries, from) = snapshot.read(work).await?.map_err(|error| MigrationError::Failed(error.to_string()))?;
+        // The clients of a frozen region are waiting.
+        if source.peers.find(ticket.region).is_ok_and(|peer| peer.phase == Phase::Serving) {
+            let bytes: usize = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
+            source.ctx.resources.disk_budget.pace(bytes as u64).await;
+        }
         if is_compared || !entries.is_empty() {
             let (reply, written) = reply();
             let mut changes = EncodedBatch::with_capacity(2 * chunk_bytes);

@@ -86,6 +86,8 @@ pub(crate) struct Flusher {
     /// Bytes of locks and write records applied since the last flush started.
     txn_bytes: u64,
     writers: Writers,
+    /// The log has reached its flush size since the start, and since the last flush for its age.
+    is_staggered: bool,
     /// When to retry a flush that failed for lack of disk space.
     retry_at: Option<Instant>,
 }
@@ -116,8 +118,11 @@ impl Flusher {
 
     /// Starts a flush if one is due. No SST operation may run: it would obscure which writes the flush covers.
     pub(crate) fn start_if_due(&mut self, shard: &Rc<Shard>, log: &LogWriter) {
-        let for_split = || self.writers.is_flush_due(shard).then_some(FlushReason::Memtables);
-        if let Some(reason) = self.due(&shard.ctx, log).or_else(for_split).filter(|_| self.may_start()) {
+        let writers = self.writers;
+        let for_split = || writers.is_flush_due(shard).then_some(FlushReason::Memtables);
+        if self.may_start()
+            && let Some(reason) = self.due(&shard.ctx, log).or_else(for_split)
+        {
             self.start(shard, reason, log);
         }
     }
@@ -133,12 +138,15 @@ impl Flusher {
         !self.is_running() && self.retry_at.is_none_or(|next| next <= executor::now())
     }
 
-    /// Returns the reason to flush now, if there is one.
-    fn due(&self, ctx: &ShardContext, log: &LogWriter) -> Option<FlushReason> {
+    /// Returns the reason to flush now, if there is one. The caller must then start a flush.
+    fn due(&mut self, ctx: &ShardContext, log: &LogWriter) -> Option<FlushReason> {
         let divisor = if ctx.disk() > DiskUsage::Normal { LOW_SPACE_FLUSH_DIVISOR } else { 1 };
         let age = ctx.config.flush_age / divisor;
         let is_old = log.unflushed_since().is_some_and(|oldest| executor::now().since(oldest) > age);
-        let is_over_limit = log.raft_log().unflushed_bytes() >= ctx.config.flush_at_bytes / u64::from(divisor);
+        let limit = ctx.config.flush_at_bytes / u64::from(divisor);
+        let limit = if self.is_staggered { limit } else { first_flush_bytes(limit, ctx.id) };
+        let is_over_limit = log.raft_log().unflushed_bytes() >= limit;
+        self.is_staggered = is_over_limit || (self.is_staggered && !is_old);
         if is_over_limit || is_old || !self.waiting.is_empty() || self.retry_at.is_some() {
             return Some(FlushReason::Log);
         }
@@ -206,6 +214,12 @@ impl Flusher {
     }
 }
 
+/// Returns the log size of a shard's first flush: 1, 1/2, 3/4, 1/4 and so on of `limit`. Shards with equal loads then
+/// take turns, however many there are.
+fn first_flush_bytes(limit: u64, shard: base::ShardId) -> u64 {
+    limit - limit / 256 * u64::from((shard.0 as u8).reverse_bits())
+}
+
 /// Runs the final flush, which covers the events up to `last_event`. If the disk has no space for it, the next start
 /// replays the log.
 pub(crate) async fn final_flush(shard: &Shard, last_event: u64, log: &LogWriter) -> Result<(), ShardFailure> {
@@ -262,6 +276,20 @@ pub(crate) async fn retry_on_no_space(
                 executor::sleep(NO_SPACE_RETRY_DELAY).await;
             }
             done => return done,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_flushes_of_a_node_are_evenly_spaced() {
+        for shards in [1, 4, 64] {
+            let mut sizes = Vec::from_iter((0..shards).map(|id| first_flush_bytes(1024, base::ShardId(id))));
+            sizes.sort_unstable();
+            assert_eq!(sizes, Vec::from_iter((1..=shards).map(|turn| u64::from(1024 * turn / shards))));
         }
     }
 }

@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::Instant;
-use engine::EncodedBatch;
+use engine::{EncodedBatch, LogDelays};
 use executor::{Class, Task};
 use raftlog::{LogError, RaftLog, Record};
 
@@ -22,6 +22,9 @@ pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long after a space shortage the log keeps deleting its free segments.
 const LOW_SPACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// Minimum interval of a shard's reports to the disk budget, which take a lock.
+const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The only writer of a shard's Raft log. The Raft loop owns it.
 pub(crate) struct LogWriter {
@@ -38,6 +41,8 @@ pub(crate) struct LogWriter {
     /// Until then the log treats the disk as low on space.
     short_of_space_until: Instant,
     samples: RefCell<WriteSamples>,
+    /// The writes since the last report to the disk budget, and the time of that report.
+    delays: RefCell<(LogDelays, Instant)>,
 }
 
 impl LogWriter {
@@ -54,6 +59,7 @@ impl LogWriter {
             maintenance,
             short_of_space_until,
             samples: RefCell::default(),
+            delays: RefCell::default(),
         }
     }
 
@@ -143,13 +149,14 @@ impl LogWriter {
             let (started, busy_before) = (executor::now(), busy_time());
             self.commit().await?;
             self.written_at.set(executor::now());
-            let took = self.written_at().since(started);
+            let (took, busy) = (self.written_at().since(started), busy_time() - busy_before);
+            self.report_delay(took.saturating_sub(busy), bytes);
             self.shard.ctx.metrics.log_syncs().observe(took, 1);
             if bytes <= SMALL_WRITE_BYTES {
                 self.shard.ctx.resources.log_budget.record(
                     &mut self.samples.borrow_mut(),
                     took,
-                    busy_time() - busy_before,
+                    busy,
                     self.written_at(),
                 );
             }
@@ -157,6 +164,16 @@ impl LogWriter {
             self.unflushed_since.set(self.unflushed_since().or(Some(self.written_at())));
         }
         Ok(())
+    }
+
+    fn report_delay(&self, waited: Duration, bytes: usize) {
+        let (Shard { ctx, flow, inbox, .. }, now) = (&*self.shard, self.written_at());
+        let (delays, reported_at) = &mut *self.delays.borrow_mut();
+        delays.record(waited, bytes as u64);
+        if now.since(*reported_at) >= REPORT_INTERVAL {
+            *reported_at = now;
+            ctx.resources.disk_budget.report(now, &std::mem::take(delays), flow.debt_percent(ctx, inbox));
+        }
     }
 
     /// Persists the record of a lifecycle event, then writes its effects to the engine.

@@ -17,7 +17,6 @@
 
 use std::time::Duration;
 
-use base::TokenBucket;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use engine::{EngineSnapshot, HorizonRecord, Tier};
 use mvcc::Cf;
@@ -74,7 +73,8 @@ pub(crate) fn with_cf_prefix(cf: usize, key: &[u8]) -> Bytes {
 /// Waits until the rate limiter has tokens, then takes `bytes`. A caller that is cancelled while waiting takes none.
 /// Otherwise a snapshot that the receiver keeps rejecting, because another one is in progress, would use up the
 /// bandwidth that the other one needs to finish.
-pub(crate) async fn acquire_bandwidth(io: &TokenBucket, bytes: usize) {
+pub(crate) async fn acquire_bandwidth(resources: &crate::types::NodeResources, bytes: usize) {
+    let io = &resources.snapshot_io;
     loop {
         let wait = io.take(executor::now(), 0);
         if wait.is_zero() {
@@ -83,6 +83,9 @@ pub(crate) async fn acquire_bandwidth(io: &TokenBucket, bytes: usize) {
         executor::sleep(wait).await;
     }
     io.take(executor::now(), bytes as u64);
+    if bytes > 0 {
+        resources.disk_budget.pace(bytes as u64).await;
+    }
 }
 
 /// Bytes of keys and values per chunk.

@@ -239,7 +239,7 @@ async fn receive_chunks(
     incoming.record.approximate_bytes = incoming.sums.iter().map(|sum| sum.bytes).sum();
     // Data in SSTs has already passed the rate limiter.
     let inline = incoming.inline.iter().flat_map(|(_, entries)| entries);
-    acquire_bandwidth(&host.node.resources.snapshot_io, inline.map(|(key, value)| key.len() + value.len()).sum()).await;
+    acquire_bandwidth(&host.node.resources, inline.map(|(key, value)| key.len() + value.len()).sum()).await;
     Ok(())
 }
 
@@ -295,11 +295,8 @@ impl IncomingSnapshot {
         cfs.push((self.cf, std::mem::take(&mut self.buffer)));
         self.buffer_bytes = 0;
         for (cf, entries) in cfs.into_iter().filter(|(_, entries)| !entries.is_empty()) {
-            acquire_bandwidth(
-                &host.node.resources.snapshot_io,
-                entries.iter().map(|(key, value)| key.len() + value.len()).sum(),
-            )
-            .await;
+            acquire_bandwidth(&host.node.resources, entries.iter().map(|(key, value)| key.len() + value.len()).sum())
+                .await;
             let mut sst = match self.sst.take() {
                 Some(sst) => sst,
                 None => self.start_sst(Cf::DATA[cf]).await?,

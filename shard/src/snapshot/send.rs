@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::{PeerId, RegionId, StoreId, TokenBucket};
+use base::{PeerId, RegionId, StoreId};
 use engine::{EngineSnapshot, data_range};
 use executor::Class;
 use mvcc::Cf;
@@ -131,9 +131,8 @@ async fn send_snapshot(shard: &Shard, job: SendJob) -> Result<(), SnapshotError>
     let store = StoreId(job.to.store_id);
     let channel = shard.ctx.transport.snapshot_channel(store).await.ok_or(SnapshotError::Unreachable(store))?;
     let context = CallContext { deadline: Some(executor::now() + job.timeout), ..Default::default() };
-    let io = &shard.ctx.resources.snapshot_io;
     let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
-    match send_chunks(shard, &job, io, &chunks).await {
+    match send_chunks(shard, &job, &chunks).await {
         Ok(()) => chunks.close(),
         // The receiver closed the stream. Its status, read below, has the reason.
         Err(SnapshotError::Rpc(_)) => {}
@@ -146,7 +145,6 @@ async fn send_snapshot(shard: &Shard, job: SendJob) -> Result<(), SnapshotError>
 async fn send_chunks(
     shard: &Shard,
     job: &SendJob,
-    io: &TokenBucket,
     chunks: &Outbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<(), SnapshotError> {
     chunks.send(&raft_serverpb::SnapshotChunk { message: Some(header_message(job)), ..Default::default() }).await?;
@@ -170,7 +168,7 @@ async fn send_chunks(
                     .map_err(|change| change.to_string())?
                     .map_err(|error| error.to_string())?;
                 let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
-                acquire_bandwidth(io, bytes).await;
+                acquire_bandwidth(&shard.ctx.resources, bytes).await;
                 Ok((entries, next, bytes))
             };
             let (entries, next, bytes) = with_keepalives(chunks, read).await?.map_err(SnapshotError::Engine)?;

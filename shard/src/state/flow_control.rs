@@ -20,6 +20,9 @@ const RATES: (u64, u64) = (128 << 20, 256 << 10);
 /// appends to learn that its entries are committed.
 const SLOW_FLUSH: Duration = Duration::from_millis(100);
 
+/// Level-0 files at which compactions start.
+const L0_COMPACTION_FILES: u64 = 4;
+
 /// A shard's flow control.
 #[derive(Default)]
 pub(crate) struct FlowControl {
@@ -65,6 +68,15 @@ impl FlowControl {
             let bytes = ctx.metrics.log_unflushed_bytes.get() + inbox.bytes() as u64;
             bytes >= ctx.config.replay_cap_bytes / 8 * 7 && executor::now().since(started) >= SLOW_FLUSH
         })
+    }
+
+    /// Returns how close flushes and compactions are to throttling writes, in percent.
+    pub(crate) fn debt_percent(&self, ctx: &ShardContext, inbox: &Inbox) -> u32 {
+        let (stats, config) = (self.stats.borrow(), &ctx.config.maintenance);
+        let [depth, threshold] =
+            [stats.l0_depth, config.l0_files_threshold].map(|files| files.saturating_sub(L0_COMPACTION_FILES));
+        let pending = stats.pending_compaction_bytes / (config.soft_pending_bytes / 100).max(1);
+        if self.is_flush_behind(ctx, inbox) { 100 } else { pending.max(depth * 100 / threshold.max(1)).min(100) as u32 }
     }
 
     /// Delays a client write of `bytes` according to the compaction debt.

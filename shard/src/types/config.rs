@@ -91,6 +91,8 @@ pub struct ShardConfig {
     pub raft_connections: usize,
     /// The node's limit on small log writes (`basalt.log-writes-per-second`). 0 follows the disk.
     pub log_writes_per_second: u64,
+    /// The upper limit of the node's disk budget (`basalt.background-io-max-bytes-per-sec`); 0 means none.
+    pub background_bytes_per_second: u64,
     /// How long leaders wait for their own log write before they go on with their followers alone.
     #[default(Duration::from_millis(10))]
     pub slow_log_write: Duration,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use base::TokenBucket;
+use engine::DiskBudget;
 
 use crate::staging::{Downloads, ImportSwitches, Staging};
 use crate::types::background_limit::BackgroundLimit;
@@ -31,6 +32,8 @@ pub struct NodeResources {
     pub overload: OverloadGauge,
     /// `basalt.slow-request-threshold`, in nanoseconds.
     slow_request_nanos: AtomicU64,
+    /// The disk bandwidth of all background work, which applies on top of the limits below.
+    pub disk_budget: Arc<DiskBudget>,
     /// The disk rate limit for sending and receiving snapshots.
     pub snapshot_io: TokenBucket,
     /// The rate limit for GC reads and deletions.
@@ -80,7 +83,7 @@ impl NodeResources {
     }
 
     /// Creates the resources of a node with the given rate limiters.
-    pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket) -> Arc<NodeResources> {
+    pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket, disk_budget: Arc<DiskBudget>) -> Arc<NodeResources> {
         let (disk, storage, stalls, overload, lock_bytes, staging, import_switches, liveness) = Default::default();
         Arc::new(NodeResources {
             disk,
@@ -89,6 +92,7 @@ impl NodeResources {
             is_log_slow: AtomicBool::new(false),
             overload,
             slow_request_nanos: AtomicU64::new(u64::MAX),
+            disk_budget,
             snapshot_io,
             size_scan_io: TokenBucket::new(gc_io.rate(), gc_io.rate() / 10),
             gc_io,

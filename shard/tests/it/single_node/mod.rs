@@ -32,7 +32,7 @@ fn node_shared(store: StoreId, mailboxes: Vec<MailboxSender<CoreMessage>>) -> Ar
 }
 
 fn unlimited() -> Arc<NodeResources> {
-    NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded())
+    NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded(), Default::default())
 }
 
 /// Returns the environment of a shard that runs without a node. A failure of the shard panics.

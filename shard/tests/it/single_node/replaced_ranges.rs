@@ -45,7 +45,7 @@ impl Node {
         (config.gc.slice_records, config.migration_chunk_bytes) = (1, 1);
         let (sender, receiver) = executor::mailbox(1024);
         let host = CoreHost::new(CoreId(0), super::node_shared(STORE, vec![sender]));
-        let resources = NodeResources::new(TokenBucket::new(100, 1), TokenBucket::new(100, 1));
+        let resources = NodeResources::new(TokenBucket::new(100, 1), TokenBucket::new(100, 1), Default::default());
         for id in [ShardId(0), ShardId(1)] {
             let engine = SimEngine::open(&SimEngineDisk::new(), 1, SimEngineFaults::default()).expect("an engine");
             let [log_dir, snap_dir] = ["log", "snap"].map(|name| PathBuf::from(format!("/{name}-{id}")));

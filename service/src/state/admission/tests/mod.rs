@@ -17,7 +17,7 @@ fn simulate(test: impl AsyncFnOnce(Admission) + 'static) {
     sim.start(node, 1, |_| Box::pin(std::future::pending()));
     let run = async move {
         executor::sleep(LATE).await;
-        let resources = NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded());
+        let resources = NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded(), Default::default());
         resources.overload.set_target(Duration::from_millis(50));
         test(Admission::new(resources)).await;
     };

@@ -107,4 +107,5 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.raft_connections = pick(prng, [0, 1]);
     shard.log_latency_window = Duration::from_millis(pick(prng, [100, 1000]));
     shard.sampled_region_bytes = pick(prng, [1000, 64 << 20]);
+    shard.background_bytes_per_second = pick(prng, [0, 0, 1 << 20]);
 }

@@ -1,0 +1,230 @@
+//! The disk bandwidth that all background work of a node shares.
+//!
+//! There is no limit while the Raft logs are fast. After a window in which most log writes were slow, the limit is cut to
+//! a part of what background work has used. It grows again with each other window, and finally lapses. The further
+//! flushes and compactions are behind, the slower a log write may be.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use base::Instant;
+
+const WINDOW: Duration = Duration::from_millis(200);
+/// A log write counts as slow from this duration without compaction debt, and from the second with the most.
+const SLOW_WRITE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(150));
+/// The time that a log write may take in addition for each byte: 100 MB/s.
+const NANOS_PER_BYTE: u64 = 10;
+/// Bytes per second that background work always gets, because the logs may be slow for another reason.
+const RATE_MIN: u64 = 8 << 20;
+const CUT_PERCENT: u64 = 70;
+/// The limit grows by 1/N per window.
+const GROWTH: u64 = 16;
+/// Windows without a cut after which the limit lapses. It has grown 400-fold by then.
+const LAPSE_WINDOWS: u32 = 100;
+/// How long a report of compaction debt counts.
+const DEBT_LIFETIME: Duration = Duration::from_secs(3);
+
+/// A node's budget.
+#[derive(Debug, Default)]
+pub struct DiskBudget(Mutex<State>);
+
+/// A shard's log writes since its last report.
+#[derive(Debug, Default)]
+pub struct LogDelays {
+    writes: u64,
+    /// The durations of those that may be slow, without the time for their size.
+    long: Vec<Duration>,
+}
+
+impl LogDelays {
+    /// Records a write that has waited for the disk for `waited`.
+    pub fn record(&mut self, waited: Duration, bytes: u64) {
+        let delay = waited.saturating_sub(Duration::from_nanos(bytes * NANOS_PER_BYTE));
+        self.writes += 1;
+        self.long.extend(Some(delay).filter(|delay| *delay >= SLOW_WRITE.0));
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    configured: Option<u64>,
+    automatic: Option<u64>,
+    calm_windows: u32,
+    window: Window,
+    /// The highest recent debt in percent, and when it expires.
+    debt: (u32, Instant),
+    /// When the limit will have covered the bytes taken so far, and when half of it will have covered those of flushes.
+    paid_at: Instant,
+    flushes_paid_at: Instant,
+    bytes_total: u64,
+}
+
+#[derive(Debug, Default)]
+struct Window {
+    start: Instant,
+    bytes: u64,
+    writes: u64,
+    slow_writes: u64,
+}
+
+impl DiskBudget {
+    /// Sets an upper limit in bytes per second; 0 means none.
+    pub fn set_limit(&self, rate: u64) {
+        self.lock().configured = Some(rate).filter(|rate| *rate > 0);
+    }
+
+    /// Returns the current limit in bytes per second.
+    pub fn limit(&self) -> Option<u64> {
+        self.lock().limit()
+    }
+
+    /// Returns the bytes that have been taken.
+    pub fn bytes_total(&self) -> u64 {
+        self.lock().bytes_total
+    }
+
+    /// Takes `bytes`, and waits for their turn.
+    pub async fn pace(&self, bytes: u64) {
+        let wait = self.take(executor::now(), bytes);
+        if !wait.is_zero() {
+            executor::sleep(wait).await;
+        }
+    }
+
+    /// Takes `bytes`, and returns the time until the limit has covered all earlier ones.
+    pub fn take(&self, now: Instant, bytes: u64) -> Duration {
+        self.lock().take(now, bytes)
+    }
+
+    /// Like [`take`](Self::take). Writes may wait for a flush, so flushes get half of the limit whatever else is queued.
+    pub(crate) fn take_for_flush(&self, now: Instant, bytes: u64) -> Duration {
+        let mut state = self.lock();
+        let wait = state.take(now, bytes).min(state.flushes_paid_at.since(now));
+        state.flushes_paid_at = now + wait + 2 * state.time_for(bytes);
+        wait
+    }
+
+    /// Reports a shard's log writes, and how far its flushes and compactions are behind.
+    pub fn report(&self, now: Instant, delays: &LogDelays, debt_percent: u32) {
+        let mut state = self.lock();
+        if debt_percent >= state.debt.0 || now >= state.debt.1 {
+            state.debt = (debt_percent.min(100), now + DEBT_LIFETIME);
+        }
+        let slow = SLOW_WRITE.0 + (SLOW_WRITE.1 - SLOW_WRITE.0) * state.debt.0 / 100;
+        state.window.writes += delays.writes;
+        state.window.slow_writes += delays.long.iter().filter(|delay| **delay >= slow).count() as u64;
+        state.close_window(now);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn limit(&self) -> Option<u64> {
+        self.configured.into_iter().chain(self.automatic).min()
+    }
+
+    fn time_for(&self, bytes: u64) -> Duration {
+        self.limit().map_or(Duration::ZERO, |rate| Duration::from_secs_f64(bytes as f64 / rate as f64))
+    }
+
+    fn take(&mut self, now: Instant, bytes: u64) -> Duration {
+        self.close_window(now);
+        self.window.bytes += bytes;
+        self.bytes_total += bytes;
+        let start = if self.limit().is_some() { self.paid_at.max(now) } else { now };
+        self.paid_at = start + self.time_for(bytes);
+        start.since(now)
+    }
+
+    fn close_window(&mut self, now: Instant) {
+        let length = now.since(self.window.start);
+        if length < WINDOW {
+            return;
+        }
+        let window = std::mem::replace(&mut self.window, Window { start: now, ..Window::default() });
+        let used = (window.bytes as f64 / length.as_secs_f64()) as u64;
+        if 2 * window.slow_writes <= window.writes {
+            for _ in 0..(length.div_duration_f64(WINDOW) as u32).min(LAPSE_WINDOWS) {
+                self.calm_windows = self.calm_windows.saturating_add(1);
+                self.automatic =
+                    self.automatic.filter(|_| self.calm_windows < LAPSE_WINDOWS).map(|rate| rate + rate / GROWTH);
+            }
+        } else if used > RATE_MIN / 2 {
+            let rate = used.min(self.automatic.unwrap_or(used)) / 100 * CUT_PERCENT;
+            (self.automatic, self.calm_windows) = (Some(rate.max(RATE_MIN)), 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CHUNK: u64 = 128 << 10;
+
+    fn at(millis: u64) -> Instant {
+        Instant(millis * 1_000_000)
+    }
+
+    /// For a minute, a job writes at up to 131 MB/s with up to 32 MB queued at a disk of `disk_rate` MB/s, beside a log.
+    /// Returns the job's MB/s, and the longest log write after the first five seconds.
+    fn run(budget: &DiskBudget, disk_rate: u64, debt_percent: u32) -> (u64, Duration) {
+        let (mut free_at, mut job_at, mut log, mut longest) = (at(0), at(0), (at(0), Duration::ZERO), Duration::ZERO);
+        let time_for = |bytes: u64| Duration::from_micros(bytes / disk_rate);
+        for now in (0..60_000).map(at) {
+            if now >= job_at && free_at.since(now) < time_for(32_000_000) {
+                free_at = free_at.max(now) + time_for(CHUNK);
+                job_at = now + budget.take(now, CHUNK);
+            }
+            if now >= log.0 {
+                let mut delays = LogDelays::default();
+                delays.record(log.1, 4096);
+                budget.report(now, &delays, debt_percent);
+                log = (free_at, free_at.since(now));
+                longest = if now < at(5000) { log.1 } else { longest.max(log.1) };
+            }
+        }
+        (budget.bytes_total() / 60_000_000, longest)
+    }
+
+    #[test]
+    fn a_slow_disk_stays_busy_with_a_short_queue() {
+        let [(calm_rate, calm_wait), (rate, wait)] = [0, 100].map(|debt| run(&DiskBudget::default(), 50, debt));
+        assert!(calm_rate >= 35 && calm_wait < Duration::from_millis(200), "{calm_rate}, {calm_wait:?}");
+        assert!(rate >= 35 && calm_wait < wait && wait < Duration::from_millis(500), "{rate}, {wait:?}");
+    }
+
+    #[test]
+    fn a_fast_disk_gets_only_the_configured_limit() {
+        for (limit, expected) in [(0, 131), (20_000_000, 20)] {
+            let budget = DiskBudget::default();
+            budget.set_limit(limit);
+            assert_eq!(run(&budget, 500, 0).0, expected);
+        }
+    }
+
+    #[test]
+    fn the_limit_has_a_floor_and_lapses() {
+        let (budget, mut delays) = (DiskBudget::default(), LogDelays::default());
+        delays.record(Duration::from_secs(1), 0);
+        for now in (0..5000).step_by(100).map(at) {
+            budget.take(now, 4 << 20);
+            budget.report(now, &delays, 0);
+        }
+        assert_eq!(budget.limit(), Some(RATE_MIN));
+        [5000, 25_000].into_iter().for_each(|millis| budget.report(at(millis), &LogDelays::default(), 0));
+        assert_eq!((budget.limit(), budget.take(at(25_000), 1)), (None, Duration::ZERO));
+    }
+
+    #[test]
+    fn flushes_overtake_other_work_at_half_the_limit() {
+        let budget = DiskBudget::default();
+        budget.set_limit(100);
+        budget.take(at(0), 1000);
+        assert_eq!([(); 3].map(|()| budget.take_for_flush(at(0), 100).as_secs()), [0, 2, 4]);
+        assert_eq!(budget.take(at(0), 1).as_secs(), 13);
+    }
+}
