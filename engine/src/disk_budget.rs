@@ -4,12 +4,14 @@
 //! a part of what background work has used. It grows again with each other window, and finally lapses. The further
 //! flushes and compactions are behind, the slower a log write may be.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use base::Instant;
 
 const WINDOW: Duration = Duration::from_millis(200);
+/// A window without a finished log write goes on for this long, because the writes may all be waiting.
+const SILENT_WINDOW: Duration = Duration::from_secs(2);
 /// A log write counts as slow from this duration without compaction debt, and from the second with the most.
 const SLOW_WRITE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(150));
 /// The time that a log write may take in addition for each byte: 100 MB/s.
@@ -23,6 +25,15 @@ const GROWTH: u64 = 16;
 const LAPSE_WINDOWS: u32 = 100;
 /// How long a report of compaction debt counts.
 const DEBT_LIFETIME: Duration = Duration::from_secs(3);
+
+/// Slow writes in consecutive slow windows before a limit is set. Fewer may be one pause of the disk.
+const SLOW_WRITES_MIN: u64 = 4;
+/// Jobs take turns in pieces of this size, which is that of RocksDB's writes.
+const PIECE_BYTES: u64 = 128 << 10;
+
+/// While one exists, the node's flushes count against the budget but do not wait. They share RocksDB's threads.
+#[derive(Clone, Debug, Default)]
+pub struct UrgentFlush(Arc<()>);
 
 /// A node's budget.
 #[derive(Debug, Default)]
@@ -50,6 +61,9 @@ struct State {
     configured: Option<u64>,
     automatic: Option<u64>,
     calm_windows: u32,
+    /// The slow writes since the last calm window.
+    slow_writes: u64,
+    urgency: UrgentFlush,
     window: Window,
     /// The highest recent debt in percent, and when it expires.
     debt: (u32, Instant),
@@ -85,10 +99,17 @@ impl DiskBudget {
 
     /// Takes `bytes`, and waits for their turn.
     pub async fn pace(&self, bytes: u64) {
-        let wait = self.take(executor::now(), bytes);
-        if !wait.is_zero() {
-            executor::sleep(wait).await;
+        for done in (0..bytes).step_by(PIECE_BYTES as usize) {
+            let wait = self.take(executor::now(), PIECE_BYTES.min(bytes - done));
+            if !wait.is_zero() {
+                executor::sleep(wait).await;
+            }
         }
+    }
+
+    /// Lets flushes run at full speed, because something waits for one.
+    pub fn hurry_flushes(&self) -> UrgentFlush {
+        self.lock().urgency.clone()
     }
 
     /// Takes `bytes`, and returns the time until the limit has covered all earlier ones.
@@ -99,6 +120,12 @@ impl DiskBudget {
     /// Like [`take`](Self::take). Writes may wait for a flush, so flushes get half of the limit whatever else is queued.
     pub(crate) fn take_for_flush(&self, now: Instant, bytes: u64) -> Duration {
         let mut state = self.lock();
+        if Arc::strong_count(&state.urgency.0) > 1 {
+            let latest = state.paid_at.max(now + WINDOW);
+            state.take(now, bytes);
+            state.paid_at = state.paid_at.min(latest);
+            return Duration::ZERO;
+        }
         let wait = state.take(now, bytes).min(state.flushes_paid_at.since(now));
         state.flushes_paid_at = now + wait + 2 * state.time_for(bytes);
         wait
@@ -141,18 +168,20 @@ impl State {
 
     fn close_window(&mut self, now: Instant) {
         let length = now.since(self.window.start);
-        if length < WINDOW {
+        if length < if self.window.writes == 0 { SILENT_WINDOW } else { WINDOW } {
             return;
         }
         let window = std::mem::replace(&mut self.window, Window { start: now, ..Window::default() });
         let used = (window.bytes as f64 / length.as_secs_f64()) as u64;
-        if 2 * window.slow_writes <= window.writes {
+        self.slow_writes += window.slow_writes;
+        if 2 * window.slow_writes <= window.writes || used <= RATE_MIN / 2 {
+            self.slow_writes = 0;
             for _ in 0..(length.div_duration_f64(WINDOW) as u32).min(LAPSE_WINDOWS) {
                 self.calm_windows = self.calm_windows.saturating_add(1);
                 self.automatic =
                     self.automatic.filter(|_| self.calm_windows < LAPSE_WINDOWS).map(|rate| rate + rate / GROWTH);
             }
-        } else if used > RATE_MIN / 2 {
+        } else if self.automatic.is_some() || self.slow_writes >= SLOW_WRITES_MIN {
             let rate = used.min(self.automatic.unwrap_or(used)) / 100 * CUT_PERCENT;
             (self.automatic, self.calm_windows) = (Some(rate.max(RATE_MIN)), 0);
         }
@@ -213,6 +242,7 @@ mod tests {
         for now in (0..5000).step_by(100).map(at) {
             budget.take(now, 4 << 20);
             budget.report(now, &delays, 0);
+            assert_eq!(budget.limit().is_some(), now >= at(400));
         }
         assert_eq!(budget.limit(), Some(RATE_MIN));
         [5000, 25_000].into_iter().for_each(|millis| budget.report(at(millis), &LogDelays::default(), 0));
@@ -226,5 +256,7 @@ mod tests {
         budget.take(at(0), 1000);
         assert_eq!([(); 3].map(|()| budget.take_for_flush(at(0), 100).as_secs()), [0, 2, 4]);
         assert_eq!(budget.take(at(0), 1).as_secs(), 13);
+        let _urgency = budget.hurry_flushes();
+        assert_eq!(budget.take_for_flush(at(0), 100), Duration::ZERO);
     }
 }

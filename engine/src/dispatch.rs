@@ -83,6 +83,12 @@ impl Engine {
     /// # Errors
     /// After [`EngineError::NoSpace`] the flush may be retried, and the engine accepts writes while it can.
     pub fn flush(&self) -> Result<(), EngineError> {
+        let _urgency = if let Engine::Rocks(engine) = self { Some(engine.hurry_flushes()) } else { None };
+        self.flush_within_budget()
+    }
+
+    /// Like [`flush`](Self::flush), but waits for the disk budget.
+    pub fn flush_within_budget(&self) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.flush())
     }

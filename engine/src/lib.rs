@@ -41,7 +41,7 @@ pub use mvcc::ReadError;
 
 pub use batch::{BatchOp, EncodedBatch};
 pub use compaction_filter::{FilterPauseGuard, GcContext, WriteCompactionFilter};
-pub use disk_budget::{DiskBudget, LogDelays};
+pub use disk_budget::{DiskBudget, LogDelays, UrgentFlush};
 pub use dispatch::Engine;
 pub use hook::EngineHook;
 pub use horizons::{HorizonRecord, Horizons};

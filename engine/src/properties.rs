@@ -143,4 +143,11 @@ mod tests {
         let decoded = TableProperties::decode(&collector.encode()[..]).expect("decodes");
         assert_eq!((decoded.entries, decoded.sample_interval, decoded.sampled_keys().count()), (2, 0, 0));
     }
+
+    #[test]
+    fn entries_of_a_tenth_of_the_interval_are_sampled_once_in_ten() {
+        let keys = (0..100_000_u32).map(|number| [&b"z"[..], &number.to_be_bytes()].concat());
+        // Stored samples depend on the exact choice.
+        assert_eq!(keys.filter(|key| is_sampled(key, &[0; 96], 1000)).count(), 10099);
+    }
 }

@@ -59,7 +59,7 @@ impl RocksEngine {
             let is_isolated = mode == IngestMode::Isolated;
             let prepared = basalt_ingest_prepare(target, pointers.as_ptr(), pointers.len(), is_isolated, &mut error);
             if !prepared.is_null() {
-                let _guard = self.start_blocking_call();
+                let _guards = (self.start_blocking_call(), self.hurry_flushes());
                 basalt_ingest_commit(target, prepared, &mut error);
             }
             take_error(error)

@@ -157,6 +157,10 @@ impl RocksEngine {
         Ok(engine)
     }
 
+    pub(crate) fn hurry_flushes(&self) -> crate::UrgentFlush {
+        self.shared.opener.options.disk_budget.hurry_flushes()
+    }
+
     fn is_large(&self) -> bool {
         self.disk_bytes() >= self.shared.opener.options.partition_above_bytes
     }
@@ -393,7 +397,7 @@ impl RocksEngine {
     }
 
     pub(crate) fn close(&self) -> Result<(), EngineError> {
-        let flushed = self.flush();
+        let (_urgency, flushed) = (self.hurry_flushes(), self.flush());
         self.shared.closed.store(true, Ordering::Release);
         self.handle().db().cancel_all_background_work(true);
         flushed

@@ -81,7 +81,7 @@ impl RocksEngine {
     /// RocksDB has no call for this, so the method stops the open instance of the database, removes the files from the
     /// manifest on disk, and opens a new instance on the same directory.
     pub(crate) fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
-        let shared = &*self.shared;
+        let (shared, _urgency) = (&*self.shared, self.hurry_flushes());
         let _exclusive = shared.instance_use.write().unwrap_or_else(PoisonError::into_inner);
         self.flush_memtables()?;
         // Stop the old instance's background work. Open snapshots keep reading the SSTs that it has descriptors for.

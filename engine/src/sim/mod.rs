@@ -189,6 +189,11 @@ impl SimEngine {
         self.shared.lock().ttl = Some(filter);
     }
 
+    /// Makes the statistics report this many overlapping level-0 files.
+    pub fn set_l0_depth(&self, files: u64) {
+        self.shared.lock().l0_depth = files;
+    }
+
     /// Changes the fault rates.
     pub fn set_faults(&self, faults: SimEngineFaults) {
         self.shared.lock().faults = faults;
@@ -335,6 +340,7 @@ impl SimEngine {
             background_errors: store.background_errors,
             memtable_bytes: store.memtable_bytes,
             disk_bytes,
+            l0_depth: store.l0_depth,
             snapshots: store.open_snapshots(),
             last_sequence: store.sequence,
             ..EngineStats::default()

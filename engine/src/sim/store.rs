@@ -91,6 +91,7 @@ pub(super) struct Store {
     pub(super) flushed_sequence: u64,
     pub(super) memtable_bytes: u64,
     pub(super) background_errors: u64,
+    pub(super) l0_depth: u64,
     /// The corrupt blocks of the disk.
     pub(super) corrupt: Vec<CorruptFile>,
     /// Receives the corruptions that reads find.
@@ -121,6 +122,7 @@ impl Store {
             flushed_sequence: 0,
             memtable_bytes: 0,
             background_errors: 0,
+            l0_depth: 0,
             corrupt: durable.corrupt.clone(),
             corruption: Arc::default(),
             ttl: None,

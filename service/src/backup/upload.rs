@@ -72,9 +72,9 @@ impl<'a> PieceUpload<'a> {
     }
 
     async fn throttle(&self, bytes: u64) {
+        self.call.service.host.node.resources.disk_budget.pace(bytes).await;
         let rate = self.call.job.rate.as_ref().unwrap_or(&self.call.workers.default_rate);
-        let (now, budget) = (executor::now(), &self.call.service.host.node.resources.disk_budget);
-        let wait = rate.take(now, bytes).max(budget.take(now, bytes));
+        let wait = rate.take(executor::now(), bytes);
         if !wait.is_zero() {
             executor::sleep(wait).await;
             add(&self.call.service.backup.throttled, 1);

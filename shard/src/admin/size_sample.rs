@@ -47,7 +47,11 @@ impl SizeSample {
             None => Ok(None),
         };
         let (default, write) = (of(Cf::Default, engine.ttl())?, of(Cf::Write, None)?);
-        if default.iter().chain(&write).flatten().map(|(_, weight)| weight.bytes).sum::<u64>() >= bytes_min {
+        let now = engine.ttl().map_or(0, |ttl| ttl.now());
+        let weights = default.iter().chain(&write).flatten().map(|(_, weight)| weight);
+        if weights.filter(|weight| weight.expiry.is_none_or(|at| at > now)).map(|weight| weight.bytes).sum::<u64>()
+            >= bytes_min
+        {
             base::rare::reached("size estimated from a sample");
             (sample.default, sample.write) = (default, write);
         }

@@ -303,8 +303,13 @@ mod tests {
             let [sampled, scanned] = [sample, SizeSample::default()].map(|sample| {
                 measure_region(&snapshot, sample, &Default::default(), &config, None, &[]).expect("reads")
             });
-            assert!(sampled.bytes.abs_diff(scanned.bytes) <= scanned.bytes / 5, "{what}: {sampled:?}, {scanned:?}");
-            assert!(sampled.entries.abs_diff(scanned.entries) <= scanned.entries / 5, "{what}: {sampled:?}");
+            // Three standard errors.
+            let error = 3 * (scanned.bytes * (512 << 10)).isqrt();
+            assert!(sampled.bytes.abs_diff(scanned.bytes) <= error, "{what}: {sampled:?}, {scanned:?}");
+            assert!(
+                sampled.entries.abs_diff(scanned.entries) <= scanned.entries * error / scanned.bytes,
+                "{what}: {sampled:?}"
+            );
             assert!(sampled.read_bytes < 4 << 20, "{what}: {sampled:?}");
             assert_eq!(sampled.split_keys.len(), scanned.split_keys.len(), "{what}");
         };

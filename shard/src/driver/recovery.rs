@@ -138,8 +138,20 @@ pub fn open<'a>(
         queue_recovered(&config, &table);
         let Environment { transport, on_event, resources, latches } = environment;
         let (snap_dir, metrics, links) = (snap_dir.to_owned(), ShardMetrics::default(), Default::default());
-        let ctx =
-            ShardContext { id, store, engine, config, snap_dir, metrics, transport, resources, on_event, seed, links };
+        let ctx = ShardContext {
+            id,
+            store,
+            engine,
+            config,
+            snap_dir,
+            metrics,
+            transport,
+            resources,
+            on_event,
+            seed,
+            links,
+            follower_limits: Default::default(),
+        };
         let shard = Rc::new(Shard::new(ctx, table, RunState::new(corruption.is_some()), latches));
         Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log, ahead_of })
     })

@@ -9,6 +9,9 @@ use mvcc::{Cf, GarbageForecast, GarbageSpan};
 use crate::peer::PeerMeta;
 use crate::state::{EngineRange, Purpose, RangePlan, Shard};
 
+/// With fewer, a region's part of a shared SST is uncertain, and a sweep reads little.
+const SAMPLED_RECORDS_MIN: u64 = 8;
+
 /// Returns whether the region's garbage is unknown, and should be estimated. Properties do not count raw versions.
 pub(super) fn needs_estimate(shard: &Shard, meta: &PeerMeta) -> bool {
     let (config, region) = (&shard.ctx.config, &meta.region);
@@ -16,14 +19,17 @@ pub(super) fn needs_estimate(shard: &Shard, meta: &PeerMeta) -> bool {
     meta.stats.garbage.is_none() && meta.approximate_bytes >= config.sampled_region_bytes && !is_raw
 }
 
-/// Returns the forecast for `region`, unless its range changes meanwhile or has an SST without properties.
+/// Returns the forecast for `region`, unless its range changes meanwhile, has few records, or has an SST without properties.
 pub(super) async fn estimate(shard: &Shard, region: RegionId, safe_point: u64) -> Option<GarbageForecast> {
     let plan = RangePlan::begin_at(shard, region, Purpose::Gc { safe_point, outlives_peer: false }).ok()?;
     let range = data_range(&plan.region().start_key, &plan.region().end_key);
     let (engine, bytes) = (shard.ctx.engine.clone(), shard.peers.find(region).ok()?.meta.approximate_bytes);
     let now_ts = executor::unix_time().millis() << base::LOGICAL_BITS;
-    let work =
-        move || engine.properties(Cf::Write, &range.0, &range.1).map(|tables| forecast(tables, &range, bytes, now_ts));
+    let work = move || {
+        let tables = engine.properties(Cf::Write, &range.0, &range.1)?;
+        let sampled: u64 = tables.iter().map(|table| sampled_in(table, &range)).sum();
+        (sampled >= SAMPLED_RECORDS_MIN).then(|| forecast(tables, &range, bytes, now_ts))
+    };
     plan.run(work).await.ok()?.inspect(|_| base::rare::reached("garbage estimated from properties"))
 }
 
@@ -54,9 +60,12 @@ fn forecast(mut tables: Vec<TableProperties>, range: &EngineRange, region_bytes:
 }
 
 /// Estimates a table's entries in a range by its sample.
-fn entries_in(table: &TableProperties, (lower, upper): &EngineRange) -> u64 {
-    let inside = table.sampled_keys().filter(|key| lower <= key && key < upper).count() as u64;
-    (table.entries * (inside + 1)).div_ceil(table.sampled_keys().count() as u64 + 1)
+fn entries_in(table: &TableProperties, range: &EngineRange) -> u64 {
+    (table.entries * (sampled_in(table, range) + 1)).div_ceil(table.sampled_keys().count() as u64 + 1)
+}
+
+fn sampled_in(table: &TableProperties, (lower, upper): &EngineRange) -> u64 {
+    table.sampled_keys().filter(|key| lower <= key && key < upper).count() as u64
 }
 
 #[cfg(test)]

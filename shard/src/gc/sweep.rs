@@ -163,7 +163,6 @@ impl Sweeper {
             let (resources, io_bytes) = (&ctx.resources, after.bytes - before.bytes + bytes);
             let charged = resources.gc_backlog.discount(io_bytes, resources.gc_io.rate());
             let mut wait = resources.gc_io.take(executor::now(), charged);
-            wait = wait.max(resources.disk_budget.take(executor::now(), io_bytes));
             if outlives_peer {
                 // The injected bug also keeps the slice's deletions over the pause.
                 executor::sleep(std::mem::take(&mut wait)).await;
@@ -174,6 +173,7 @@ impl Sweeper {
             if !wait.is_zero() {
                 executor::sleep(wait).await;
             }
+            resources.disk_budget.pace(io_bytes).await;
             if step == Step::Done {
                 return Ok(());
             }

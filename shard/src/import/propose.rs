@@ -127,7 +127,7 @@ async fn propose_files(
     mut files: StagedFiles,
 ) -> Result<(), ImportError> {
     let (region, started) = (RegionId(context.region_id), executor::now());
-    shard.flow.throttle(&shard.ctx, || 0, None).await?;
+    shard.flow.throttle(&shard.ctx, RegionId(context.region_id), || 0, None).await?;
     while executor::now().since(started) < IMPORT_WAIT {
         check_leader(shard, context, ids)?;
         if let Some(proposal) = prepare(shard, region, &files.ssts)? {

@@ -27,7 +27,8 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
             engine.pause_failing_compactions(&stats);
             stats
         };
-        let stats = executor::blocking(Class::Background, poll).await;
+        // Slow flushes may occupy all background threads.
+        let stats = executor::blocking(Class::Foreground, poll).await;
         let now = executor::now();
         // On a full disk, throttling would refuse the deletes that let compactions run again.
         let cannot_compact = shard.repairs.has_corrupt_files() || shard.ctx.disk() > DiskUsage::Normal;

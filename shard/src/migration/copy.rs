@@ -9,7 +9,7 @@ use mvcc::Cf;
 use proto::metapb;
 
 use crate::migration::link::link;
-use crate::peer::Phase;
+use crate::peer::{PeerState, Phase};
 use crate::router::control::{Control, MigrationMessage, MigrationReply};
 use crate::router::core::CoreHost;
 use crate::router::message::{ReplyReceiver, reply};
@@ -86,8 +86,7 @@ async fn send_data(
         let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &start, &end, chunk_bytes);
         let entries;
         (entries, from) = snapshot.read(work).await?.map_err(|error| MigrationError::Failed(error.to_string()))?;
-        // The clients of a frozen region are waiting.
-        if source.peers.find(ticket.region).is_ok_and(|peer| peer.phase == Phase::Serving) {
+        if source.peers.find(ticket.region).is_ok_and(|peer| may_wait(&peer)) {
             let bytes: usize = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
             source.ctx.resources.disk_budget.pace(bytes as u64).await;
         }
@@ -106,6 +105,13 @@ async fn send_data(
         }
     }
     Ok(())
+}
+
+/// Returns whether the copy waits for the disk budget. It does not while clients wait, or once the delta might overflow.
+fn may_wait(peer: &PeerState) -> bool {
+    const DELTA_BYTES_MAX: usize = 8 << 20;
+    peer.phase == Phase::Serving
+        && peer.migration.delta.as_ref().is_some_and(|delta| delta.data_bytes() < DELTA_BYTES_MAX)
 }
 
 /// Sends a migration step to `core`, and waits for its result.

@@ -45,11 +45,15 @@ struct Agreement {
     is_final: bool,
 }
 
-/// Follows the apply hash and the health in the `extra_ctx` of heartbeats, and of the responses that accept an offer.
+/// Follows the apply hash and the health in the `extra_ctx` of heartbeats, and of the responses that accept an offer
+/// or ask for a write rate.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 struct HeartbeatContext {
     #[prost(message, optional, tag = "200")]
     agreement: Option<Agreement>,
+    /// The bytes per second that a follower with compaction debt can take.
+    #[prost(uint64, optional, tag = "201")]
+    write_rate: Option<u64>,
 }
 
 /// A leader's offer to hibernate at `index`.
@@ -137,22 +141,29 @@ impl PeerState {
 
     /// Appends a [`HeartbeatContext`] to the `extra_ctx` of a message of this `kind`, if it needs one.
     pub(super) fn with_heartbeat_context(&self, ctx: &ShardContext, kind: MessageType, context: Bytes) -> Bytes {
+        let may_ask = || kind == MessageType::MsgHeartbeatResponse && ctx.resources.version_gate.is_open();
+        let write_rate = ctx.follower_limits.requested().filter(|_| may_ask());
         let offers = match kind {
             MessageType::MsgHeartbeat if ctx.resources.version_gate.is_open() && self.raft.is_leader() => {
-                self.hibernation.is_offering && self.can_serve() && self.is_quiescent()
+                Some(self.hibernation.is_offering && self.can_serve() && self.is_quiescent())
             }
-            MessageType::MsgHeartbeatResponse if self.hibernation.offer.is_some() => false,
+            MessageType::MsgHeartbeatResponse if self.hibernation.offer.is_some() => Some(false),
+            _ if write_rate.is_some() => None,
             _ => return context,
         };
-        let own = HeartbeatContext { agreement: Some(self.agreement(ctx, offers)) };
+        let own = HeartbeatContext { agreement: offers.map(|offers| self.agreement(ctx, offers)), write_rate };
         [&context[..], &own.encode_to_vec()].concat().into()
     }
 
     /// Handles the `extra_ctx` of a heartbeat or its response, which Raft has stepped.
     pub(crate) fn step_heartbeat_context(&mut self, ctx: &ShardContext, from: metapb::Peer, context: &Bytes) {
-        let Ok(HeartbeatContext { agreement: Some(agreement) }) = HeartbeatContext::decode(&context[..]) else {
-            return;
-        };
+        let Ok(HeartbeatContext { agreement, write_rate }) = HeartbeatContext::decode(&context[..]) else { return };
+        let is_voter = |peer: &metapb::Peer| peer.id == from.id && peer.role() != metapb::PeerRole::Learner;
+        if let Some(rate) = write_rate.filter(|_| self.raft.is_leader() && self.meta.region.peers.iter().any(is_voter))
+        {
+            ctx.follower_limits.record(self.meta.region_id(), rate, executor::now());
+        }
+        let Some(agreement) = agreement else { return };
         let watch = self.watch_for(ctx, from, agreement).filter(|_| self.hibernation.is_awake());
         if self.raft.is_leader() {
             watch.into_iter().for_each(|watch| self.record_agreement(watch));

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
-use engine::EngineError;
+use engine::{EngineError, UrgentFlush};
 use executor::Class;
 use futures_channel::oneshot;
 use proto::metapb;
@@ -88,6 +88,8 @@ pub(crate) struct Flusher {
     writers: Writers,
     /// The log has reached its flush size since the start, and since the last flush for its age.
     is_staggered: bool,
+    /// Held while an action waits for a flush, or for the end of the one before.
+    urgency: Option<UrgentFlush>,
     /// When to retry a flush that failed for lack of disk space.
     retry_at: Option<Instant>,
 }
@@ -110,6 +112,7 @@ impl Flusher {
     /// Records entries that are about to be applied.
     pub(crate) fn record_writers(&mut self, shard: &Shard, committed: &CommittedEntries) {
         self.writers.record(shard, committed);
+        shard.ctx.follower_limits.record_writers(committed.iter().map(|(region, _)| *region));
     }
 
     pub(crate) fn count_txn_bytes(&mut self, bytes: u64) {
@@ -118,6 +121,7 @@ impl Flusher {
 
     /// Starts a flush if one is due. No SST operation may run: it would obscure which writes the flush covers.
     pub(crate) fn start_if_due(&mut self, shard: &Rc<Shard>, log: &LogWriter) {
+        self.hurry_if_awaited(shard);
         let writers = self.writers;
         let for_split = || writers.is_flush_due(shard).then_some(FlushReason::Memtables);
         if self.may_start()
@@ -129,8 +133,15 @@ impl Flusher {
 
     /// Like [`start_if_due`](Self::start_if_due), but only if an action waits.
     pub(crate) fn start_if_awaited(&mut self, shard: &Rc<Shard>, log: &LogWriter) {
+        self.hurry_if_awaited(shard);
         if !self.waiting.is_empty() && self.may_start() {
             self.start(shard, FlushReason::Log, log);
+        }
+    }
+
+    fn hurry_if_awaited(&mut self, shard: &Shard) {
+        if !self.waiting.is_empty() {
+            self.urgency.get_or_insert_with(|| shard.ctx.resources.disk_budget.hurry_flushes());
         }
     }
 
@@ -175,7 +186,7 @@ impl Flusher {
             // Compactions follow flushes.
             publish_bounds(&shard).await;
             let skip = reason == FlushReason::Log && shard.ctx.config.is_injected(InjectedBug::FlushLoggedButNotDone);
-            let work = move || if skip { Ok(0) } else { engine.flush().map(|()| engine.disk_bytes()) };
+            let work = move || if skip { Ok(0) } else { engine.flush_within_budget().map(|()| engine.disk_bytes()) };
             let result = executor::blocking(Class::Background, work).await;
             if let Some(applied) = applied.filter(|_| result.is_ok()) {
                 log.retain(needed_entries(&shard, &applied), shard.ctx.config.log_retention_bytes);
@@ -190,6 +201,7 @@ impl Flusher {
     pub(crate) fn finish(&mut self, shard: &Shard, result: Result<u64, EngineError>) -> Result<bool, ShardFailure> {
         let mut actions = self.running.take().expect("only a running flush finishes");
         shard.flow.set_flush_started(None);
+        self.urgency = None;
         if let Err(EngineError::NoSpace(error)) = &result {
             if self.retry_at.is_none() {
                 tracing::warn!(shard = shard.ctx.id.0, %error, "failed to flush: the disk is full; retrying");

@@ -83,9 +83,7 @@ pub(crate) async fn acquire_bandwidth(resources: &crate::types::NodeResources, b
         executor::sleep(wait).await;
     }
     io.take(executor::now(), bytes as u64);
-    if bytes > 0 {
-        resources.disk_budget.pace(bytes as u64).await;
-    }
+    resources.disk_budget.pace(bytes as u64).await;
 }
 
 /// Bytes of keys and values per chunk.

@@ -25,6 +25,9 @@ use crate::types::{InjectedBug, ReadyBatch, add};
 /// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
 const SEND_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The bytes per second that a snapshot may be left with by the disk budget of either store.
+const BUDGETED_RATE_MIN: u64 = 128 << 10;
+
 /// Delay before another snapshot to the same follower, during which its acknowledgement can reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -88,6 +91,7 @@ impl SnapshotSender {
             }
             let Ok(plan) = RangePlan::begin(shard, peer, Purpose::SnapshotSend) else { continue };
             let timeout = send_timeout(peer.meta.approximate_bytes, shard.ctx.resources.snapshot_io.rate());
+            let timeout = timeout.max(Duration::from_secs(peer.meta.approximate_bytes / BUDGETED_RATE_MIN));
             peer.replication.snapshots.insert(to.0, now + timeout);
             peer.replication.lag.record_snapshot(to, peer.meta.applied_index);
             self.sending.set(sending + 1);

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use base::Instant;
+use base::{Instant, RegionId};
 use engine::EngineStats;
 
 use crate::state::inbox::Inbox;
@@ -54,6 +54,10 @@ impl FlowControl {
         let pressure = pressure(stats, &ctx.config.maintenance);
         let was_throttled = self.pressure.replace(pressure) > 0;
         ctx.resources.storage.update_throttled(was_throttled, pressure > 0);
+        // Slower writes do not help compactions that cannot run.
+        let rate = (pressure > 0 && !has_corrupt_files).then(|| bytes_per_second(pressure));
+        ctx.follower_limits.request(rate);
+        ctx.follower_limits.remove_expired(executor::now());
         self.stats.replace(stats.clone())
     }
 
@@ -79,31 +83,35 @@ impl FlowControl {
         if self.is_flush_behind(ctx, inbox) { 100 } else { pending.max(depth * 100 / threshold.max(1)).min(100) as u32 }
     }
 
-    /// Delays a client write of `bytes` according to the compaction debt.
+    /// Delays a client write of `bytes` according to the compaction debt of this shard and of the region's followers.
     ///
     /// # Errors
     /// [`RegionError::ServerIsBusy`] or [`RegionError::DeadlineExceeded`] if the delay would be too long.
     pub(crate) async fn throttle(
         &self,
         ctx: &ShardContext,
+        region: RegionId,
         bytes: impl FnOnce() -> usize,
         deadline: Option<Instant>,
     ) -> Result<(), RegionError> {
-        let pressure = self.pressure.get();
+        let (pressure, for_followers) = (self.pressure.get(), ctx.follower_limits.next_write(region));
         // A backlogged shard refuses writes only after the leadership check, which sends clients to the new leader.
-        if pressure == 0 || self.is_backlogged() {
+        if (pressure == 0 && for_followers.is_none()) || self.is_backlogged() {
             return Ok(());
         }
         add(&ctx.metrics.throttled_writes_total, 1);
         let now = executor::now();
-        let start = self.next_write.get().max(now);
+        let own_start = if pressure > 0 { self.next_write.get().max(now) } else { now };
+        let start = own_start.max(for_followers.unwrap_or(now));
         if pressure == PRESSURE_MAX || start.since(now) > ctx.config.busy_timeout {
             return Err(RegionError::ServerIsBusy { reason: "compactions are behind".into(), backoff_ms: 500 });
         }
         if deadline.is_some_and(|deadline| start >= deadline) {
             return Err(RegionError::DeadlineExceeded);
         }
-        self.next_write.set(start + Duration::from_secs_f64(bytes() as f64 / bytes_per_second(pressure) as f64));
+        let bytes = bytes();
+        ctx.follower_limits.charge(region, start, bytes);
+        self.next_write.set(own_start + Duration::from_secs_f64(bytes as f64 / bytes_per_second(pressure) as f64));
         executor::sleep_until(start).await;
         Ok(())
     }

@@ -65,7 +65,10 @@ pub async fn start_write(
     options: WriteOptions,
 ) -> Result<PendingWrite, RegionError> {
     let WriteOptions { atomic, deadline, .. } = options;
-    shard.flow.throttle(&shard.ctx, || changes.iter().map(Modify::data_bytes).sum(), deadline).await?;
+    shard
+        .flow
+        .throttle(&shard.ctx, RegionId(context.region_id), || changes.iter().map(Modify::data_bytes).sum(), deadline)
+        .await?;
     if is_large_write(shard, &changes) {
         return Box::pin(start_large_write(shard, context, changes, options)).await;
     }

@@ -12,6 +12,7 @@ use proto::{metapb, raft_serverpb};
 
 use crate::types::config::ShardConfig;
 use crate::types::disk_usage::DiskUsage;
+use crate::types::follower_limits::FollowerLimits;
 use crate::types::links::Links;
 use crate::types::metrics::ShardMetrics;
 use crate::types::report::{PeerView, RegionReport};
@@ -86,6 +87,7 @@ pub struct ShardContext {
     pub(crate) seed: u64,
     /// The links to other stores, as of the last tick.
     pub(crate) links: RefCell<Arc<Links>>,
+    pub(crate) follower_limits: FollowerLimits,
 }
 
 impl ShardContext {

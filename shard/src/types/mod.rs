@@ -7,6 +7,7 @@ pub(crate) mod context;
 pub(crate) mod destroyed_ranges;
 pub(crate) mod disk_usage;
 pub(crate) mod error;
+mod follower_limits;
 pub(crate) mod gc_backlog;
 pub(crate) mod histogram;
 pub(crate) mod injected_bug;

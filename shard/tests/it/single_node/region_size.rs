@@ -1,4 +1,4 @@
-//! A region's size includes a write that the engine rejects at first, even if a size scan is due meanwhile.
+//! A region's estimates of its size and garbage.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::CoreId;
 use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use executor::sim::{Sim, SimConfig};
+use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 use mvcc::{Cf, Modify};
 use shard::ShardConfig;
 
@@ -40,5 +41,33 @@ fn a_scan_during_a_write_stall_loses_no_bytes() {
         let faults = SimEngineFaults { incomplete_one_in: 2, ..SimEngineFaults::default() };
         let engine = SimEngine::open(&SimEngineDisk::new(), seed, faults).expect("open the engine");
         sim.block_on(node, write_and_check_sizes(engine, seed), Duration::from_secs(60)).expect("no timeout");
+    }
+}
+
+#[test]
+fn a_large_region_of_unknown_garbage_is_swept_only_if_its_properties_show_some() {
+    for versions in [1, 3] {
+        let sim = Sim::new(1, SimConfig::default());
+        let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+        let engine = SimEngine::open(&SimEngineDisk::new(), 1, Default::default()).expect("open the engine");
+        let run = async move {
+            let shard = start(engine.into(), ShardConfig { sampled_region_bytes: 1000, ..Default::default() }, 1).await;
+            shard::lifecycle::create_peer(&shard, region()).await.expect("create the peer");
+            executor::sleep(Duration::from_secs(3)).await;
+            for ts in (1..=versions).map(TimeStamp) {
+                let value = WriteRecord::new(WriteKind::Put, ts, Some(vec![0; 100].into())).encode();
+                let put = |row| Modify::Put {
+                    cf: Cf::Write,
+                    key: key::versioned(&key::encode(&[row]), ts),
+                    value: value.clone(),
+                };
+                shard.write(&context(), (0..100).map(put).collect(), true, None).await.expect("write");
+            }
+            shard::gc::raise_safe_point(&shard, 10);
+            executor::sleep(Duration::from_secs(20)).await;
+            (shard.ctx.metrics.gc_regions_total.get(), shard.ctx.metrics.gc_deleted_total.get())
+        };
+        let swept = sim.block_on(node, run, Duration::from_secs(60)).expect("no timeout");
+        assert_eq!(swept, if versions == 1 { (0, 0) } else { (1, 200) });
     }
 }

@@ -123,6 +123,25 @@ impl Cluster {
         latencies[latencies.len() / 2]
     }
 
+    /// Returns the time for 160 KiB of puts while a follower's compactions are far behind, and after they have caught up.
+    pub fn write_beside_indebted_follower(mut self) -> [Duration; 2] {
+        let client = self.start_hibernating();
+        let follower = (self.must_get_leader().node + 1) % self.nodes.len();
+        [60, 0].map(|files| {
+            for engine in self.nodes[follower].engines.current() {
+                if let engine::Engine::Sim(engine) = engine {
+                    engine.set_l0_depth(files);
+                }
+            }
+            self.run_for(Duration::from_secs(5));
+            self.must_put(&client, key(0), RECOVERY_LIMIT);
+            self.run_for(Duration::from_millis(300));
+            let started = self.sim.now();
+            (0..40).for_each(|_| self.must_put(&client, Bytes::from(vec![b'k'; 4096]), RECOVERY_LIMIT));
+            self.sim.now().since(started)
+        })
+    }
+
     /// A node goes from 16 cores to 4 and then to 6, and crashes on the way.
     ///
     /// # Panics

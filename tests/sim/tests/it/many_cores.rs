@@ -24,6 +24,13 @@ fn a_leader_with_a_slow_disk_commits_by_its_followers_once_all_stores_are_upgrad
 }
 
 #[test]
+fn a_follower_with_compaction_debt_slows_writes_until_it_has_caught_up() {
+    let [behind, caught_up] = cluster(1, 3).write_beside_indebted_follower();
+    // At the hard limit a shard takes 256 KiB per second.
+    assert!(behind >= Duration::from_millis(600) && caught_up < behind / 2, "{behind:?}, then {caught_up:?}");
+}
+
+#[test]
 fn shards_follow_the_number_of_cores() {
     (0..4).for_each(|seed| cluster(seed, if seed == 0 { 3 } else { 1 }).change_number_of_cores());
 }
