@@ -17,7 +17,7 @@ use raftstore::eraftpb::Message;
 use std::rc::Rc;
 
 /// The maximum snapshot size. The state is held in memory, so real snapshots are far smaller.
-const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
+const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
 pub(super) struct MembersHandler(pub(super) Rc<Member>);
 

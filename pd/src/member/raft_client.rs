@@ -155,17 +155,20 @@ impl RaftClient {
         }
     }
 
-    /// Sends a snapshot made by `create` in the background, unless one to that member is in flight.
-    pub(crate) fn send_snapshot(&self, to: u64, create: impl FnOnce() -> Snapshot) {
+    /// Sends a snapshot of `node` in the background, unless one to that member is in flight.
+    pub(crate) fn send_snapshot(&self, to: u64, node: &pd_core::raft::Node) {
         let connection = self.connections.borrow().get(&to).cloned();
         let Some(connection) = connection.filter(|connection| !connection.is_sending_snapshot.replace(true)) else {
             return;
         };
-        let snapshot = create();
+        let encode = node.start_snapshot();
         let (group, own_id) = (self.group, self.own_id);
         let task = executor::spawn_local(Class::Background, async move {
+            let snapshot = executor::blocking(Class::Background, encode).await;
             let index = snapshot.position.index;
-            let sent = executor::timeout(SNAPSHOT_TIMEOUT, send_snapshot(&connection, group, own_id, snapshot)).await;
+            // A large one also gets a second per MiB.
+            let timeout = SNAPSHOT_TIMEOUT + Duration::from_secs(snapshot.data.len() as u64 >> 20);
+            let sent = executor::timeout(timeout, send_snapshot(&connection, group, own_id, snapshot)).await;
             match sent {
                 Ok(Ok(())) => tracing::info!(to, index, "sent a snapshot"),
                 Ok(Err(status)) => tracing::info!(to, index, %status, "failed to send a snapshot"),
@@ -262,6 +265,7 @@ async fn stream(connection: &Connection, group: u64, own_id: u64) -> Result<(), 
 }
 
 async fn send_snapshot(connection: &Connection, group: u64, own_id: u64, snapshot: Snapshot) -> Result<(), Status> {
+    let data = snapshot.data.clone();
     let head = SnapshotHeader {
         group,
         from: own_id,
@@ -270,7 +274,7 @@ async fn send_snapshot(connection: &Connection, group: u64, own_id: u64, snapsho
         index: snapshot.position.index,
         log_term: snapshot.position.term,
         length: snapshot.data.len() as u64,
-        crc32c: crc32c::crc32c(&snapshot.data),
+        crc32c: executor::blocking(Class::Background, move || crc32c::crc32c(&data)).await,
         members: snapshot.membership.members().iter().map(to_wire).collect(),
         removed: snapshot.membership.removed().to_vec(),
     };

@@ -160,7 +160,7 @@ impl Member {
                     self.changes.borrow_mut().set(number, ChangeOutcome::Dropped);
                     self.changed.raise();
                 }
-                Output::SnapshotWanted(to) => self.raft_client.send_snapshot(to, || self.node.borrow().snapshot()),
+                Output::SnapshotWanted(to) => self.raft_client.send_snapshot(to, &self.node.borrow()),
             }
         }
     }

@@ -97,8 +97,27 @@ impl Member {
         term.leader_state.stop();
         term.leader_state.proposals.close();
         term.tasks.borrow_mut().drain(..).for_each(Task::cancel);
+        free_regions_later(&term.leader_state);
         self.changed.raise();
     }
+}
+
+/// Keeps a large region tree beyond its term, and then frees it in slices. A million regions would block Raft for about
+/// an election timeout.
+fn free_regions_later(leader_state: &Rc<LeaderState>) {
+    const SLICE: usize = 256;
+    let (tree, owner) = (leader_state.regions.tree().clone(), Rc::downgrade(leader_state));
+    if tree.len() <= SLICE {
+        return;
+    }
+    executor::spawn_local(Class::Background, async move {
+        while owner.strong_count() > 0 {
+            executor::sleep(std::time::Duration::from_secs(1)).await;
+        }
+        for () in tree.dismantle().step_by(SLICE) {
+            executor::yield_now().await;
+        }
+    });
 }
 
 /// Generates a cluster id as PD does: seconds since the epoch, followed by 32 random bits.

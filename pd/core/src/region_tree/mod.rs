@@ -151,6 +151,13 @@ impl RegionTree {
         removed.is_some()
     }
 
+    /// Frees the tree in small steps, one per item.
+    pub fn dismantle(self) -> impl Iterator<Item = ()> {
+        let RegionTree { by_id, by_start, buckets, totals, .. } = self;
+        let regions = by_id.into_iter().map(drop).chain(by_start.into_iter().map(drop));
+        regions.chain(buckets.into_iter().map(drop)).chain(totals.dismantle())
+    }
+
     fn remove_range(&mut self, id: u64) {
         if let Some(region) = self.by_id.get(&id)
             && self.by_start.get(&region.meta.start_key) == Some(&id)

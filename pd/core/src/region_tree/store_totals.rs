@@ -60,6 +60,10 @@ pub(super) struct ClusterTotals {
 }
 
 impl ClusterTotals {
+    pub(super) fn dismantle(self) -> impl Iterator<Item = ()> {
+        self.by_store.into_values().flat_map(|store| store.peers.into_iter().chain(store.leaders)).map(drop)
+    }
+
     pub(super) fn add(&mut self, region: &Region) {
         let (id, size) = (region.meta.id, region.size_mib());
         for peer in &region.meta.peers {

@@ -25,13 +25,20 @@ pub struct Snapshot {
 impl Node {
     /// Creates a snapshot at the applied index.
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot {
+        self.start_snapshot()()
+    }
+
+    /// Like [`snapshot`](Self::snapshot), but leaves the encoding of the regions to the result, for another thread.
+    pub fn start_snapshot(&self) -> impl FnOnce() -> Snapshot + Send + use<> {
+        let image = self.state.image_after(Default::default());
+        let snapshot = Snapshot {
             from: self.id,
             term: self.peer.term(),
             position: self.applied,
             membership: self.membership.clone(),
-            data: self.state.image(),
-        }
+            data: Bytes::new(),
+        };
+        move || Snapshot { data: image.encode(), ..snapshot }
     }
 
     /// Queues a received snapshot for installation, or discards it if it is not needed.
