@@ -146,7 +146,7 @@ audit:
 	scripts/deny.sh advisories
 
 ### Benchmarks
-.PHONY: bench headline measure ycsb tidb-bench tidb-sysbench backup-bench scan-bench core-holds pd-scale
+.PHONY: bench headline measure ycsb tidb-bench tidb-sysbench backup-bench scan-bench core-holds size-bench pd-scale
 
 ## Benchmark Basalt against this machine's hardware limits, and against etcd and Redis if they are installed.
 ## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.
@@ -161,6 +161,7 @@ headline: build
 ## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
 ## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
 ## WHAT=hotspot puts all load on one small range; its NUMBER is split.qps-threshold.
+## WHAT=pd-regions loads three PD members with the heartbeats of NUMBER regions.
 ## WHAT=sites, site-loss, catch-up and distant-cores run over delayed links, and need root.
 ## WHAT=upgrade replaces BASELINE=old/basalt by this build under load.
 measure:
@@ -193,6 +194,12 @@ scan-bench:
 core-holds: build
 	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt \
 		"$$(python_environment tests/python/requirements.txt)/bin/python" -B tests/python/core_holds.py
+
+## One node at size. WHAT=data loads NUMBER (3) GB and updates them for MINUTES (0). WHAT=connections opens NUMBER
+## (10000). WHAT=disk writes for MINUTES (3) to a disk of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
+size-bench: build
+	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt PYTHONPATH=tests/python \
+		"$$(python_environment tests/python/requirements.txt)/bin/python" -B -m size_bench $(WHAT) $(if $(MINUTES),$(or $(NUMBER),$(error MINUTES needs NUMBER)),$(NUMBER)) $(MINUTES)
 
 ## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
 pd-scale:

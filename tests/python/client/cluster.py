@@ -38,7 +38,7 @@ class Store:
         """The sum of a metric of its status page over all labels."""
         with urllib.request.urlopen(f"{self.status}/metrics", timeout=CALL_SECONDS) as answer:
             lines = answer.read().decode().splitlines()
-        return sum(int(line.rpartition(" ")[2]) for line in lines if line.startswith(name + "{"))
+        return sum(int(line.rpartition(" ")[2]) for line in lines if line.startswith((name + "{", name + " ")))
 
     def begin(self, request: Message, timeout: float = CALL_SECONDS, **options) -> grpc.Future:
         """As `ask`, without waiting for the answer."""

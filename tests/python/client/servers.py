@@ -23,7 +23,11 @@ class Server:
     def ready(self) -> "dict[str, Any]":
         """Waits until the process serves, and returns its description."""
         output = self.process.stdout
-        line = output.readline() if output and select.select([output], [], [], READY_SECONDS)[0] else b""
+        assert output
+        # `select` fails with thousands of open descriptors.
+        poller = select.poll()
+        poller.register(output, select.POLLIN)
+        line = output.readline() if poller.poll(READY_SECONDS * 1000) else b""
         if not line:
             raise RuntimeError(f"basalt did not start:\n{self.log.read_text()[-2000:]}")
         return {"pid": self.process.pid, **json.loads(line)["ready"]}
@@ -39,9 +43,9 @@ def start_pd(stack: ExitStack, root: Path) -> Server:
     return Server(stack, root / "pd.log", "pd", "--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}")
 
 
-def start_node(stack: ExitStack, root: Path, data: Path, pd: str, config: str) -> Server:
-    """Starts a node of one core, with its configuration and its log in `root`."""
+def start_node(stack: ExitStack, root: Path, data: Path, pd: str, config: str, cores: int = 1) -> Server:
+    """Starts a node, with its configuration and its log in `root`."""
     (root / "node.toml").write_text(config)
-    flags = ["--addr=127.0.0.1:0", "--status-addr=127.0.0.1:0", "--cores=1", "--no-pin", "--idle-spin-us=0"]
+    flags = ["--addr=127.0.0.1:0", "--status-addr=127.0.0.1:0", f"--cores={cores}", "--no-pin", "--idle-spin-us=0"]
     flags += [f"--pd={pd}", f"--data-dir={data}", f"--config={root / 'node.toml'}"]
     return Server(stack, root / "node.log", "serve", *flags)

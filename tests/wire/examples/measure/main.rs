@@ -8,6 +8,7 @@ mod common;
 mod hotspot;
 mod links;
 mod migration;
+mod pd_regions;
 mod scale;
 mod sites;
 mod upgrade;
@@ -55,13 +56,16 @@ fn main() {
         "moves" => migration::unreplicated(number.unwrap_or(512)),
         "replica-moves" => migration::replicated(number.unwrap_or(256)),
         "scale" => scale::run(number.unwrap_or(5000)),
+        "pd-regions" => pd_regions::run(number.unwrap_or(1_000_000)),
         "sites" => wide_area::latency(),
         "site-loss" => wide_area::site_loss(),
         "catch-up" => wide_area::catch_up(),
         "distant-cores" => wide_area::distant_cores(),
         "upgrade" if argument.is_some() => upgrade::run(argument.unwrap_or_default().as_ref()),
         _ => {
-            eprintln!("usage: measure kills|restarts|disk|balance|hotspot|scale|moves|replica-moves [NUMBER]");
+            eprintln!(
+                "usage: measure kills|restarts|disk|balance|hotspot|scale|pd-regions|moves|replica-moves [NUMBER]"
+            );
             eprintln!("       measure sites|site-loss|catch-up|distant-cores");
             eprintln!("       measure upgrade OLD_BINARY");
             std::process::exit(2);

@@ -1,0 +1,154 @@
+//! Measures three PD members that get the heartbeats of many regions: timestamp latency, elections and failover.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use basalt_wire::pd_cluster::PdCluster;
+use basalt_wire::process::log_of;
+use prost::Message as _;
+use proto::{metapb, pdpb};
+
+use crate::common::rpc::{Call, Rpc};
+
+const STORES: u64 = 100;
+/// Each region reports once in this time, as active regions do by default.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
+const STORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+fn region(number: u64, count: u64) -> metapb::Region {
+    let key = |number: u64| base::codec::memcomparable(&[&b"t\x80\0\0\0\0\0\0p_r"[..], &number.to_be_bytes()].concat());
+    let bound = |number: u64| if number.is_multiple_of(count) { Vec::new() } else { key(number) }.into();
+    let id = 1000 + 4 * number;
+    let peer = |at| metapb::Peer { id: id + 1 + at, store_id: 1 + (number + at) % STORES, ..Default::default() };
+    let (region_epoch, peers) = (Some(metapb::RegionEpoch { conf_ver: 3, version: 2 }), (0..3).map(peer).collect());
+    metapb::Region {
+        id,
+        start_key: bound(number),
+        end_key: bound(number + 1),
+        region_epoch,
+        peers,
+        ..Default::default()
+    }
+}
+
+/// A connection to one member.
+struct Member {
+    rpc: Rpc,
+    header: Option<pdpb::RequestHeader>,
+}
+
+impl Member {
+    async fn connect(address: &str) -> Member {
+        let rpc = Rpc::connect(address.parse().expect("an address")).await;
+        let members: pdpb::GetMembersResponse = rpc.pd("GetMembers", &pdpb::GetMembersRequest::default()).await;
+        let cluster_id = members.header.expect("a header").cluster_id;
+        Member { rpc, header: Some(pdpb::RequestHeader { cluster_id, ..Default::default() }) }
+    }
+
+    async fn bootstrap(&self) {
+        for id in 1..=STORES {
+            let (address, header) = (test_support::reserve_address().to_string(), self.header);
+            let store = Some(metapb::Store { id, address, version: "8.5.0".into(), ..Default::default() });
+            let header = if id == 1 {
+                let mut first = region(0, 1);
+                first.region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 1 });
+                first.peers.truncate(1);
+                let request = pdpb::BootstrapRequest { header, store, region: Some(first) };
+                self.rpc.pd::<pdpb::BootstrapResponse>("Bootstrap", &request).await.header
+            } else {
+                self.rpc.pd::<pdpb::PutStoreResponse>("PutStore", &pdpb::PutStoreRequest { header, store }).await.header
+            };
+            assert_eq!(header.expect("a header").error, None);
+        }
+    }
+
+    /// Sends the heartbeats of all stores and regions, evenly spread, until the task is cancelled.
+    async fn report(self, count: u64, sent: Arc<AtomicU64>) {
+        let (started, mut streams, mut stores_sent) = (Instant::now(), Vec::new(), 0);
+        for _ in 0..STORES {
+            streams.push(self.rpc.open("/pdpb.PD/RegionHeartbeat", &[]).await);
+        }
+        let due = |count: u64, interval| (started.elapsed().div_duration_f64(interval) * count as f64) as u64;
+        loop {
+            let next = due(count, HEARTBEAT_INTERVAL);
+            for number in (sent.swap(next, Ordering::Relaxed)..next).map(|number| number % count) {
+                let region = region(number, count);
+                let request = pdpb::RegionHeartbeatRequest {
+                    header: self.header,
+                    leader: Some(region.peers[0]),
+                    region: Some(region),
+                    approximate_size: 256 << 20,
+                    approximate_keys: 1_000_000,
+                    bytes_written: next % 100_000,
+                    term: 6,
+                    ..Default::default()
+                };
+                streams[(number % STORES) as usize].send(&request.encode_to_vec(), false);
+            }
+            if stores_sent < due(STORES, STORE_HEARTBEAT_INTERVAL) {
+                let store_id = 1 + stores_sent % STORES;
+                let stats =
+                    Some(pdpb::StoreStats { store_id, capacity: 8 << 40, available: 4 << 40, ..Default::default() });
+                let request = pdpb::StoreHeartbeatRequest { header: self.header, stats, ..Default::default() };
+                self.rpc.pd::<pdpb::StoreHeartbeatResponse>("StoreHeartbeat", &request).await;
+                stores_sent += 1;
+            }
+            tokio::time::sleep(Duration::from_micros(500)).await;
+        }
+    }
+
+    async fn gets_timestamp(&self, call: &mut Call) -> bool {
+        call.send(&pdpb::TsoRequest { header: self.header, count: 1, ..Default::default() }.encode_to_vec(), false);
+        call.next().await.is_some()
+    }
+
+    async fn print_latency(&self, what: &str, duration: Duration) {
+        let (mut call, mut latencies, end) =
+            (self.rpc.open("/pdpb.PD/Tso", &[]).await, Vec::new(), Instant::now() + duration);
+        while Instant::now() < end {
+            let started = Instant::now();
+            assert!(self.gets_timestamp(&mut call).await, "{what}: the leader has changed");
+            latencies.push(started.elapsed());
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        latencies.sort_unstable();
+        let [p50, p99, longest] = [50, 99, 100].map(|percent| latencies[(latencies.len() - 1) * percent / 100]);
+        println!("timestamps, {what}: p50 {p50:.1?}, p99 {p99:.1?}, longest {longest:.1?}");
+    }
+}
+
+async fn measure(cluster: &mut PdCluster, count: u64) {
+    let index = cluster.leader();
+    let (leader, address) = (Member::connect(&cluster.addresses[index]).await, cluster.addresses[index].clone());
+    leader.bootstrap().await;
+    leader.print_latency("no regions", HEARTBEAT_INTERVAL / 3).await;
+    // With a runtime of its own, the reporter's bursts do not delay the timestamps in this process.
+    let (reporter, sent) = (tokio::runtime::Runtime::new().expect("a runtime"), Arc::<AtomicU64>::default());
+    let counter = sent.clone();
+    reporter.spawn(async move { Member::connect(&address).await.report(count, counter).await });
+    let reporter = scopeguard::guard(reporter, tokio::runtime::Runtime::shutdown_background);
+    leader.print_latency("while the regions are new", HEARTBEAT_INTERVAL * 5 / 4).await;
+    leader.print_latency("afterwards", HEARTBEAT_INTERVAL).await;
+    drop(reporter);
+    let request = pdpb::GetRegionByIdRequest {
+        header: leader.header,
+        region_id: region(count - 1, count).id,
+        ..Default::default()
+    };
+    assert!(leader.rpc.pd::<pdpb::GetRegionResponse>("GetRegionByID", &request).await.region.is_some());
+    let terms: usize = (0..3).map(|at| log_of(&cluster.data_dir(at)).matches("became the PD leader").count()).sum();
+    println!("{} heartbeats, {} elections after the first", sent.load(Ordering::Relaxed), terms - 1);
+    let killed = Instant::now();
+    cluster.running[index] = None;
+    let successor = Member::connect(&cluster.addresses[cluster.leader()]).await;
+    assert!(successor.gets_timestamp(&mut successor.rpc.open("/pdpb.PD/Tso", &[]).await).await);
+    println!("first timestamp after the leader is killed: {:.2?}", killed.elapsed());
+}
+
+pub(crate) fn run(count: u32) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut cluster = PdCluster::new(dir.path(), 3);
+    cluster.start_initial_members();
+    crate::common::block_on(measure(&mut cluster, count.into()));
+}
