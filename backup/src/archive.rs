@@ -8,8 +8,8 @@ use proto::encryptionpb::EncryptionMethod;
 
 use crate::{Error, Result};
 
-/// The longest metadata file that is read. It suffices for millions of data files.
-const METADATA_BYTES_MAX: usize = 1 << 30;
+/// The longest metadata file. It suffices for millions of data files, and S3 takes it in one request.
+pub(crate) const METADATA_BYTES_MAX: usize = 4 << 30;
 
 /// A directory or an S3 prefix with one backup. `Display` gives its URL without secrets.
 #[derive(derive_more::Display)]

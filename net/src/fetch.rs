@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 /// Maximum size of a response body. It allows for `/regions` of a large cluster.
-const BODY_BYTES_MAX: usize = 256 << 20;
+const BODY_BYTES_MAX: usize = 4 << 30;
 const READ_BYTES: usize = 16 << 10;
 
 /// Sends one request on a new connection, and returns the response regardless of its status code.

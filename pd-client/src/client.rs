@@ -147,8 +147,18 @@ impl Inner {
     where
         F: Future<Output = Result<R, Status>>,
     {
+        self.call_within(self.call_timeout(), rpc, header).await
+    }
+
+    pub(crate) async fn call_within<R, F: Future<Output = Result<R, Status>>>(
+        &self,
+        timeout: Duration,
+        rpc: impl Fn(Stub, CallContext) -> F,
+        header: HeaderOf<R>,
+    ) -> Result<R, PdClientError> {
         let route = self.members.route().await?;
-        let response = self.attempt(&route, rpc(route.stub(), self.call_context())).await?;
+        let context = CallContext::with_deadline(executor::now() + timeout);
+        let response = self.attempt_within(timeout, &route, rpc(route.stub(), context)).await?;
         check_header(header(&response).as_ref())?;
         Ok(response)
     }
@@ -159,7 +169,16 @@ impl Inner {
         route: &Rc<Route>,
         work: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
-        let done = executor::timeout(self.call_timeout(), self.members.run_on(route, work)).await;
+        self.attempt_within(self.call_timeout(), route, work).await
+    }
+
+    async fn attempt_within<T>(
+        &self,
+        timeout: Duration,
+        route: &Rc<Route>,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let done = executor::timeout(timeout, self.members.run_on(route, work)).await;
         let timed_out = |_| Err(Status::deadline_exceeded(format!("{} did not respond in time", route.leader())));
         done.unwrap_or_else(timed_out).inspect_err(|_| self.members.report_failure(route))
     }

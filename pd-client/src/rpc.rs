@@ -101,9 +101,19 @@ impl PdClient {
 
     /// Returns the first region, if PD knows it. Unlike a lookup by key, this does not wait for a leader's heartbeat.
     pub async fn first_region(&self) -> Result<Option<metapb::Region>, PdClientError> {
-        let request = pdpb::ScanRegionsRequest { header: self.0.header(), limit: 1, ..Default::default() };
-        let response = call!(self, scan_regions, request).await?;
-        Ok(response.region_metas.into_iter().find(|region| region.start_key.is_empty()))
+        Ok(self.scan_regions(b"", b"", 1).await?.into_iter().find(|region| region.start_key.is_empty()))
+    }
+
+    /// Returns up to `limit` regions of the encoded range `[start, end)`, in order.
+    pub async fn scan_regions(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: i32,
+    ) -> Result<Vec<metapb::Region>, PdClientError> {
+        let (start_key, end_key) = (start.to_vec().into(), end.to_vec().into());
+        let request = pdpb::ScanRegionsRequest { header: self.0.header(), start_key, end_key, limit };
+        Ok(call!(self, scan_regions, request).await?.region_metas)
     }
 
     /// Returns the region with this id, if PD knows it.
@@ -130,7 +140,13 @@ impl PdClient {
             self.attach_watermarks(&mut cx);
             async move { stub.store_heartbeat(cx, &request).await }
         };
-        self.0.call_once(rpc, |response| &response.header).await
+        // All stores send their reports at once, each of up to some megabytes.
+        let peers = request.store_report.as_ref().map_or(0, |report| report.peer_reports.len() as u64);
+        self.0
+            .call_within(self.0.call_timeout() + std::time::Duration::from_millis(peers), rpc, |response| {
+                &response.header
+            })
+            .await
     }
 
     /// Allocates ids for `count` new regions, each with as many peers as `region`.

@@ -41,7 +41,11 @@ async fn follow_up(coordinator: &Coordinator, host: &CoreHost) {
         if coordinator.recovery.has_plan_within(Duration::from_millis(pause)).await {
             return;
         }
-        request_reports(host);
+        // About one report per millisecond at most, but one round in any case.
+        let regions = host.shards().iter().map(|shard| shard.regions()).sum::<usize>() * executor::cores();
+        if pause >= regions as u64 || Some(&pause) == FOLLOW_UP_MS.last() {
+            request_reports(host);
+        }
     }
 }
 

@@ -80,8 +80,10 @@ impl Cluster {
         let prefix = if request.path.starts_with("/pd/") { "" } else { "/pd/api/v1" };
         let path = format!("{prefix}{}", request.path);
         let request_line = (request.method, path.as_str());
+        // A list of regions may have hundreds of megabytes.
+        let timeout = if path.contains("/regions") { 24 * RPC_TIMEOUT } else { RPC_TIMEOUT };
         let HttpResponse { status, body, .. } =
-            net::fetch(&self.pd_url, self.channels.tls.as_ref(), request_line, body.as_bytes(), RPC_TIMEOUT).await?;
+            net::fetch(&self.pd_url, self.channels.tls.as_ref(), request_line, body.as_bytes(), timeout).await?;
         let value = serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).trim().into());
         if status == 200 {
             return Ok(value);

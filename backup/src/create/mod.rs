@@ -93,7 +93,8 @@ impl Run<'_> {
             remedy: "make a full backup at a newer timestamp, in an empty place",
         };
         let hold = GcHold::acquire(self.cluster, &scope, request).await?;
-        let checkpoint = Checkpoint::open(self.archive, &scope.range, meta).await?;
+        // Checking the files of a large unfinished backup can outlast the hold.
+        let checkpoint = guarded(Checkpoint::open(self.archive, &scope.range, meta), hold.keep()).await?;
         let regions = self.cluster.count_regions(&scope.stored(&scope.range)).await?;
         self.progress.start("backing up", regions, Unit::Regions);
         self.progress.advance(checkpoint.pieces());

@@ -74,8 +74,13 @@ impl Run<'_> {
                 Ok(mode)
             };
         }
-        if self.holds(mode.other(), Depth::Sample).await? {
-            let other = mode.other();
+        // The search visits every region in turn, and can lead only to a warning.
+        let (other, limit) = (mode.other(), std::time::Duration::from_secs(60));
+        let Ok(holds_other) = executor::timeout(limit, Box::pin(self.holds(other, Depth::Sample))).await else {
+            self.progress.note(&format!("warning: stopped looking for {other} data, which this backup leaves out"));
+            return Ok(mode);
+        };
+        if holds_other? {
             self.progress.note(&format!("warning: the range also holds {other} data, which this backup leaves out"));
         }
         Ok(mode)

@@ -33,7 +33,13 @@ pub(crate) fn encode(archive: &Archive, meta: &BackupMeta, keyspaces: Option<Key
         plain.extend(Extension { keyspaces_version: KEYSPACES_VERSION, keyspaces }.encode_to_vec());
     }
     plain.extend(trailer(&plain));
-    archive.seal(plain)
+    let stored = archive.seal(plain)?;
+    if stored.len() > crate::archive::METADATA_BYTES_MAX {
+        return Err(Error::Invalid(
+            "the list of files exceeds 4 GiB; raise backup.sst-max-size, or back up smaller ranges".into(),
+        ));
+    }
+    Ok(stored)
 }
 
 /// Decrypts, decodes and checks the file `name`.

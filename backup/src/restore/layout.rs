@@ -17,6 +17,8 @@ use crate::{Mode, Result, Unit};
 
 /// The most keys in one split request.
 const SPLIT_KEYS_MAX: usize = 128;
+/// The most regions that are split off before they are scattered. Until then they are all on the same stores.
+const ROUND_REGIONS_MAX: usize = 4096;
 /// The most regions in one scatter request.
 const SCATTER_REGIONS_MAX: usize = 256;
 /// How long the restore waits for a scattering operator. Ingestion follows a region that is still moving.
@@ -69,8 +71,15 @@ impl Run<'_> {
         let starts = self.pieces.iter().map(|piece| &piece.parts[0].target.start);
         let mut keys: Vec<Bytes> = starts.filter(|start| **start > self.scope.range.start).cloned().collect();
         keys.sort_unstable();
+        for round in keys.chunks(ROUND_REGIONS_MAX) {
+            self.split_and_scatter_at(round).await?;
+        }
+        Ok(())
+    }
+
+    async fn split_and_scatter_at(&self, keys: &[Bytes]) -> Result<()> {
         self.progress.start("splitting", keys.len() as u64, Unit::Regions);
-        let (mut rest, mut created) = (&keys[..], Vec::new());
+        let (mut rest, mut created) = (keys, Vec::new());
         while !rest.is_empty() {
             let (taken, regions) = self.cluster.retry("split a region", async || self.split(rest).await).await?;
             created.extend(regions);
@@ -114,12 +123,13 @@ impl Run<'_> {
     async fn scatter(&self, regions: &[u64]) -> Result<()> {
         let (pd, deadline) = (&self.cluster.pd, executor::now() + SCATTER_WAIT);
         pd.scatter_regions(regions.to_vec(), &self.rule_id()).await?;
-        for region in regions {
+        let wait = async |region: &u64| {
             let mut backoff = Backoff::default();
             while executor::now() < deadline && pd.has_operator(*region).await? {
                 backoff.wait().await;
             }
-        }
-        Ok(())
+            Ok(())
+        };
+        join_all(regions.iter().map(wait)).await.into_iter().collect()
     }
 }

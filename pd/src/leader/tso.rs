@@ -18,9 +18,10 @@ use std::time::Duration;
 
 /// How often the physical part follows the clock.
 const TICK: Duration = Duration::from_millis(50);
-/// The number of ticks that a request waits before it fails, if the current millisecond has too few logical values
-/// left.
-const ROUNDS_MAX: u32 = 10;
+/// The same while the current millisecond has too few logical values left. It allows 130 million timestamps a second.
+const EXHAUSTED_TICK: Duration = Duration::from_millis(2);
+/// The number of those ticks that a request waits before it fails.
+const ROUNDS_MAX: u32 = 250;
 /// How long a request waits for the bound to become durable before it fails.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -88,7 +89,7 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
     if leader_state.tso.is_withheld.get() {
         return Err(Status::unavailable("PD was recovered and issues no timestamps until a node with data reports"));
     }
-    tick_if_due(leader_state);
+    tick_if_due(leader_state, TICK);
     let mut rounds = 0;
     loop {
         let allocated = leader_state.tso.oracle.borrow_mut().allocate(count);
@@ -107,8 +108,8 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
             }
             Err(AllocError::LogicalExhausted) => {
                 rounds += 1;
-                executor::sleep(TICK).await;
-                tick_if_due(leader_state);
+                executor::sleep(EXHAUSTED_TICK).await;
+                tick_if_due(leader_state, EXHAUSTED_TICK);
             }
             Err(AllocError::BoundReached) => {
                 tick(leader_state);
@@ -119,9 +120,9 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
     }
 }
 
-fn tick_if_due(leader_state: &Rc<LeaderState>) {
+fn tick_if_due(leader_state: &Rc<LeaderState>, interval: Duration) {
     let now = executor::now();
-    if leader_state.tso.last_tick.get().is_none_or(|last_tick| now.since(last_tick) >= TICK) {
+    if leader_state.tso.last_tick.get().is_none_or(|last_tick| now.since(last_tick) >= interval) {
         tick(leader_state);
     }
 }

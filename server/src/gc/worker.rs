@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client::{Client, Extent, LockPolicy, Timeouts};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mvcc::txn::{TimeStamp, holder_infos, key};
 use pd_client::{PdClient, PdClientError};
 use proto::kvrpcpb as kv;
@@ -36,6 +37,10 @@ const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(5), retry: Durat
 const PAGE_LOCKS: u32 = 256;
 /// The number of consecutive scans without progress after which a region's locks count as unresolvable.
 const STALLED_SCANS_MAX: u32 = 5;
+/// A range is divided into parts of this many regions, because each region takes two round trips.
+const PART_REGIONS: usize = 16;
+const PARTS_IN_FLIGHT: usize = 128;
+const PAGE_REGIONS: usize = 1024;
 
 /// The reason why a round failed. The next round starts from the beginning.
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +102,7 @@ async fn round(pd: &PdClient, client: &Client, api: ApiMode, life_time: Duration
     executor::sleep(CLIENT_CACHE_TTL.min(life_time / 10)).await;
     for (keyspace, safe_point) in advancing {
         let advance = async {
-            let resolved = resolve_scope(client, keyspace, &independent, safe_point).await?;
+            let resolved = resolve_scope(pd, client, keyspace, &independent, safe_point).await?;
             pd.update_gc_safe_point(keyspace, safe_point).await?;
             Ok::<_, GcWorkerError>(resolved)
         };
@@ -127,6 +132,7 @@ async fn advance_txn_safe_point(
 
 /// Resolves the locks of `keyspace`, or for `None` the locks outside the `independent` keyspaces (sorted by id).
 async fn resolve_scope(
+    pd: &PdClient,
     client: &Client,
     keyspace: Option<u32>,
     independent: &[(u32, u64)],
@@ -135,22 +141,51 @@ async fn resolve_scope(
     if let Some(id) = keyspace {
         // The last two bounds are those of the keyspace's transactional range.
         let [_, _, start, end] = base::keyspace::bounds(id);
-        return resolve_range(client, &start, &end, safe_point).await;
+        return resolve_range(pd, client, &start, &end, safe_point).await;
     }
     let (mut from, mut resolved) = (Vec::new(), 0);
     for (id, _) in independent {
         let [_, _, start, end] = base::keyspace::bounds(*id);
         if from < start {
-            resolved += resolve_range(client, &from, &start, safe_point).await?;
+            resolved += resolve_range(pd, client, &from, &start, safe_point).await?;
         }
         from = end;
     }
-    Ok(resolved + resolve_range(client, &from, b"", safe_point).await?)
+    Ok(resolved + resolve_range(pd, client, &from, b"", safe_point).await?)
 }
 
 /// Resolves the locks with a start timestamp up to `safe_point` in the encoded range `[start, end)`, and returns their
 /// number. An empty `end` is unbounded. After an error, some locks may remain.
-async fn resolve_range(client: &Client, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
+async fn resolve_range(
+    pd: &PdClient,
+    client: &Client,
+    start: &[u8],
+    end: &[u8],
+    safe_point: u64,
+) -> Result<u64, GcWorkerError> {
+    let mut bounds = vec![Bytes::copy_from_slice(start)];
+    loop {
+        let count = bounds.len();
+        let page = pd.scan_regions(&bounds[count - 1], end, PAGE_REGIONS as i32).await?;
+        page.iter().step_by(PART_REGIONS).for_each(|region| add_bound(&mut bounds, &region.start_key, end));
+        if page.len() < PAGE_REGIONS || bounds.len() == count {
+            break;
+        }
+    }
+    bounds.push(Bytes::copy_from_slice(end));
+    let parts = stream::iter(bounds.windows(2)).map(|part| resolve_part(client, &part[0], &part[1], safe_point));
+    parts.buffer_unordered(PARTS_IN_FLIGHT).try_fold(0, async |sum, count| Ok(sum + count)).await
+}
+
+/// Appends `bound` if it is an encoded key between the last bound and `end`. In a scan, the empty key means no bound.
+fn add_bound(bounds: &mut Vec<Bytes>, bound: &[u8], end: &[u8]) {
+    let is_inside = bounds.last().is_some_and(|last| last[..] < *bound) && (end.is_empty() || bound < end);
+    let encoded = key::decode(bound).ok().filter(|key| !key.is_empty()).map(|key| key::encode(&key));
+    bounds.extend(encoded.filter(|encoded| is_inside && encoded == bound));
+}
+
+/// Like [`resolve_range`], one region at a time.
+async fn resolve_part(client: &Client, start: &[u8], end: &[u8], safe_point: u64) -> Result<u64, GcWorkerError> {
     let user_key = |bound: &[u8]| if bound.is_empty() { Ok(Bytes::new()) } else { key::decode(bound) };
     let (start_key, end_key) = (user_key(start)?, user_key(end)?);
     let scan = kv::ScanLockRequest { max_version: safe_point, start_key, end_key, limit: PAGE_LOCKS, context: None };
@@ -177,5 +212,20 @@ async fn resolve_range(client: &Client, start: &[u8], end: &[u8], safe_point: u6
         } else {
             at = region.range.end;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_end_at_ascending_encoded_keys_inside_the_range() {
+        let [empty, a, b, c, end] = ["", "a", "b", "c", "e"].map(|key| key::encode(key.as_bytes()));
+        let mut bounds = vec![Bytes::new()];
+        for bound in [&b""[..], &empty, &b, &b, &a, b"bb", &key::versioned(&b, TimeStamp(7)), &c, &end] {
+            add_bound(&mut bounds, bound, &end);
+        }
+        assert_eq!(bounds, [Bytes::new(), b, c]);
     }
 }
