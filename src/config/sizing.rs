@@ -241,7 +241,8 @@ impl Sizing {
         }
     }
 
-    /// Gives connections at most half of the open files, because a node stops if its log or engine cannot open a file.
+    /// Gives connections half of the open files, or three quarters on request. A node stops if its log or engine cannot
+    /// open a file.
     fn divide_files(&mut self, config: &Config, machine: &Machine, shards: u64) -> Result<()> {
         let (limit, log) = (machine.open_files, &self.log);
         // A log cannot outgrow the memory, because the memtables hold the same data.
@@ -264,7 +265,8 @@ impl Sizing {
         }
         let left = limit - needed - shards * (self.shard.log_retention_bytes / log.segment_bytes);
         let cores = self.cores as u64;
-        let room = ConnectionRoom { files: left.min(limit / 2), memory_bytes: self.budget.total_bytes, cores };
+        let files = left.min(limit / 2).max(if config.max_connections > 0 { left / 4 * 3 } else { 0 });
+        let room = ConnectionRoom { files, memory_bytes: self.budget.total_bytes, cores };
         room.apply(("basalt.max-connections", config.max_connections), &mut self.server)?;
         // An eighth is left for files that are being written, and for connections to other nodes.
         let ssts =

@@ -24,7 +24,7 @@ const FORCE_NEW_CLUSTER: &str = "force-new-cluster";
 const OTHER_FILES: u64 = 256;
 /// The machine's memory for each region that PD accepts.
 const MEMORY_PER_REGION: u64 = 4 << 10;
-/// With more regions, a Raft snapshot could exceed the size that members accept.
+/// With more regions, their heartbeats would take most of the leader's only thread.
 const REGIONS_MAX: usize = 4_000_000;
 
 /// The configuration of a PD member.

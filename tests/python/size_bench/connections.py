@@ -40,7 +40,7 @@ def call(connection, path, stream):
 
 def run(stack, root, count=10_000):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    bed = Testbed(stack, root, root / "node", cores=2)
+    bed = Testbed(stack, root, root / "node", f"basalt.max-connections = {count + 100}", cores=2)
     for name, address, pid, path in [
         ("node", bed.store.address, bed.store.pid, "/tikvpb.Tikv/RawGet"),
         ("PD", bed.pd["address"], bed.pd["pid"], "/pdpb.PD/GetMembers"),
