@@ -13,6 +13,9 @@ use std::time::Duration;
 /// The interval of empty keepalive responses.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
+/// Heartbeats between two yields to other tasks. A new leader gets thousands from each store at once.
+const YIELD_EVERY: u64 = 8;
+
 /// Handles heartbeats until the store closes the stream.
 pub(super) async fn serve_region_heartbeats(
     leader_state: &LeaderState,
@@ -22,6 +25,7 @@ pub(super) async fn serve_region_heartbeats(
     let mut binding = Binding::new(leader_state, responses.clone());
     let mut rebind_at = executor::now();
     let mut keepalive = executor::now() + KEEPALIVE;
+    let mut handled = 0_u64;
     loop {
         let Ok(request) = executor::timeout(keepalive.since(executor::now()), requests.next()).await else {
             let alive = RegionHeartbeatResponse { header: leader_state.header(), ..RegionHeartbeatResponse::default() };
@@ -56,6 +60,10 @@ pub(super) async fn serve_region_heartbeats(
             Ok(None) => {}
             Ok(Some(step)) => responses.send(&step).await?,
             Err(refused) => responses.send(&rejection(leader_state, &request, &refused)).await?,
+        }
+        handled += 1;
+        if handled.is_multiple_of(YIELD_EVERY) {
+            executor::yield_now().await;
         }
     }
 }

@@ -18,7 +18,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const COLUMN_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_PER_REGION: Duration = Duration::from_micros(50);
 /// Regions that are visited between two yields to other tasks.
-const BATCH: usize = 1024;
+const BATCH: usize = 256;
 /// The bytes that count as one request, as in the load of a core.
 const BYTES_PER_UNIT: f64 = 4096.0;
 

@@ -133,6 +133,7 @@ pub(crate) async fn schedule(leader_state: Rc<LeaderState>) {
         });
         wait = ticked.wait;
         push_all(&leader_state, ticked.commands).await;
+        executor::yield_now().await;
         // Ignore errors from a slow journal: the next tick retries.
         let _ = fetch_ids(&leader_state).await;
         let _ = expire_labels(&leader_state).await;
