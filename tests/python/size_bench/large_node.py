@@ -79,7 +79,7 @@ def cold_start(bed):
     bed.start()
     took = time.monotonic() - started
     cached = subprocess.run(["fincore", "-bno", "RES", *files], capture_output=True, check=False).stdout.split()
-    print(f"start: {took:.1f} s, {sum(map(int, cached)) / len(cached) / 1024:.0f} KiB read of each of {len(cached)} SSTs")
+    print(f"start: {took:.1f} s, {sum(map(int, cached)) / len(cached) / 1024:.0f} KiB each from {len(cached)} SSTs")
 
 
 def get(bed, prefixes, is_absent):
@@ -91,7 +91,7 @@ def get(bed, prefixes, is_absent):
         for call in [client.begin(calls.get(key, ts)) for key, client in keys]:
             assert call.result().not_found if is_absent else call.result().value, call.result()
     blocks, cpu = bed.metric("core_engine_page_cache_reads_total") - blocks, cpu_seconds(bed.store.pid) - cpu
-    print(f"{'absent' if is_absent else 'present'} keys: {blocks / GETS:.2f} blocks and {cpu / GETS * 1e6:.0f} µs a get")
+    print(f"{'absent' if is_absent else 'present'}: {blocks / GETS:.2f} blocks and {cpu / GETS * 1e6:.0f} µs a get")
 
 
 def warm_up(bed, prefixes):
@@ -134,7 +134,7 @@ def run(stack, root, gigabytes=3, minutes=0):
     bed, started = Testbed(stack, root, root / "node", CONFIG), time.monotonic()
     prefixes = [table_prefix(100 + table) for table in range(gigabytes * 10**9 // TABLE_BYTES)]
     load(bed, prefixes)
-    print(f"loaded in {time.monotonic() - started:.0f} s; peak {proc_value(bed.store.pid, 'status', 'VmHWM') >> 10} MiB")
+    print(f"load: {time.monotonic() - started:.0f} s; peak {proc_value(bed.store.pid, 'status', 'VmHWM') >> 10} MiB")
     # A restart would repeat the size checks of the last tables.
     time.sleep(20)
     print(f"SSTs: {bed.metric('shard_sst_bytes')} bytes; read for sizes: {bed.metric('shard_measured_bytes_total')}")
