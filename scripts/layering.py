@@ -133,7 +133,7 @@ def check_effects(root: Path) -> Iterator[str]:
         for path in sorted((root / directory).rglob("*.rs")):
             for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
-                if FORBIDDEN.search(code) and not str(path.relative_to(root)).startswith((*OWN_RUNTIME, ROCKSDB_THREADS)):
+                if FORBIDDEN.search(code) and not place.startswith((*OWN_RUNTIME, ROCKSDB_THREADS)):
                     yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"
                 if directory.startswith(PURE_CRATES) and IMPURE.search(code):
                     yield f"{place}: this crate must stay pure: {code.strip()}"
