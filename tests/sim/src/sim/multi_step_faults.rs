@@ -96,7 +96,7 @@ impl Cluster {
 
     /// Isolates the leader until shortly after another peer is elected. It may keep one of four followers.
     pub(super) fn isolate_leader(&mut self) {
-        self.quiesce();
+        let is_replicated = self.quiesce();
         let Some(leader) = self.hot_key_leader() else { return self.blocked.set(Blocked::Nothing) };
         // Let any lease expire, so that the next read starts a fresh one.
         self.blocked.set(Blocked::All);
@@ -104,7 +104,15 @@ impl Cluster {
         self.try_leader_read(leader.node);
         self.blocked.set(Blocked::Writes);
         self.isolate(leader.node);
-        if self.replicas > 3 && self.prng.one_in(2) {
+        if is_replicated && self.replicas > 3 && self.plan.only_fault.is_some() {
+            // A follower that hears the new leader would withdraw its promise at once, so it stays in the minority.
+            let follower = self.node_after(leader.node, 1);
+            self.isolate(follower);
+            self.sim.heal(self.nodes[leader.node].sim, self.nodes[follower].sim);
+            // The majority may vote from then on. Clients rarely read between that and the leader's step down.
+            self.run_for(self.election_timeout());
+            assert!(!self.try_leader_read(leader.node), "seed {}: a minority has kept a lease", self.seed);
+        } else if self.replicas > 3 && self.prng.one_in(2) {
             let follower = self.other_node(leader.node);
             self.sim.heal(self.nodes[leader.node].sim, follower);
         }
