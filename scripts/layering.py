@@ -87,8 +87,6 @@ FORBIDDEN = re.compile(
 )
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
 OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/upload.rs")
-# It sleeps on RocksDB's own threads, which the simulated engine does not have.
-ROCKSDB_THREADS = "engine/src/rocks/rate_limiter.rs"
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
 PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor", "pd/core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
@@ -133,7 +131,7 @@ def check_effects(root: Path) -> Iterator[str]:
         for path in sorted((root / directory).rglob("*.rs")):
             for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
-                if FORBIDDEN.search(code) and not place.startswith((*OWN_RUNTIME, ROCKSDB_THREADS)):
+                if FORBIDDEN.search(code) and not place.startswith(OWN_RUNTIME):
                     yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"
                 if directory.startswith(PURE_CRATES) and IMPURE.search(code):
                     yield f"{place}: this crate must stay pure: {code.strip()}"

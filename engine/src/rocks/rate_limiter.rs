@@ -27,5 +27,5 @@ unsafe extern "C" fn basalt_budget_release(budget: *const DiskBudget) {
 #[unsafe(no_mangle)]
 extern "C" fn basalt_budget_wait(budget: &DiskBudget, bytes: u64, is_flush: bool) {
     let now = executor::now();
-    std::thread::sleep(if is_flush { budget.take_for_flush(now, bytes) } else { budget.take(now, bytes) });
+    executor::sleep_thread(if is_flush { budget.take_for_flush(now, bytes) } else { budget.take(now, bytes) });
 }

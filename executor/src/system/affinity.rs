@@ -93,6 +93,11 @@ pub fn yield_cpu() {
     std::thread::yield_now();
 }
 
+/// Blocks the calling thread in real time. It is for a library's own threads, never for a core.
+pub fn sleep_thread(duration: std::time::Duration) {
+    std::thread::sleep(duration);
+}
+
 /// Returns the kernel's name for the calling thread, which Rust need not have started.
 pub fn thread_name() -> String {
     let mut name = [0_u8; 16];
