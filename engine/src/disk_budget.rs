@@ -2,7 +2,8 @@
 //!
 //! There is no limit while the Raft logs are fast. After a window in which most log writes were slow, the limit is cut to
 //! a part of what background work has used. It grows again with each other window, and finally lapses. The further
-//! flushes and compactions are behind, the slower a log write may be.
+//! flushes and compactions are behind, the slower a log write may be. The same holds for a disk that stays slow at the
+//! lowest limit, since background work is then not the cause.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -23,6 +24,8 @@ const CUT_PERCENT: u64 = 70;
 const GROWTH: u64 = 16;
 /// Windows without a cut after which the limit lapses. It has grown 400-fold by then.
 const LAPSE_WINDOWS: u32 = 100;
+/// What each slow window at the lowest limit adds to the tolerance, and each window of fast writes takes off.
+const TOLERANCE_STEP_PERCENT: u32 = 2;
 /// How long a report of compaction debt counts.
 const DEBT_LIFETIME: Duration = Duration::from_secs(3);
 
@@ -67,6 +70,8 @@ struct State {
     window: Window,
     /// The highest recent debt in percent, and when it expires.
     debt: (u32, Instant),
+    /// Counts like debt.
+    tolerance_percent: u32,
     /// When the limit will have covered the bytes taken so far, and when half of it will have covered those of flushes.
     paid_at: Instant,
     flushes_paid_at: Instant,
@@ -78,6 +83,8 @@ struct Window {
     start: Instant,
     bytes: u64,
     writes: u64,
+    /// Those that would be slow without debt and tolerance.
+    long_writes: u64,
     slow_writes: u64,
 }
 
@@ -137,7 +144,8 @@ impl DiskBudget {
         if debt_percent >= state.debt.0 || now >= state.debt.1 {
             state.debt = (debt_percent.min(100), now + DEBT_LIFETIME);
         }
-        let slow = SLOW_WRITE.0 + (SLOW_WRITE.1 - SLOW_WRITE.0) * state.debt.0 / 100;
+        let slow = SLOW_WRITE.0 + (SLOW_WRITE.1 - SLOW_WRITE.0) * state.debt.0.max(state.tolerance_percent) / 100;
+        state.window.long_writes += delays.long.len() as u64;
         state.window.writes += delays.writes;
         state.window.slow_writes += delays.long.iter().filter(|delay| **delay >= slow).count() as u64;
         state.close_window(now);
@@ -174,6 +182,9 @@ impl State {
         let window = std::mem::replace(&mut self.window, Window { start: now, ..Window::default() });
         let used = (window.bytes as f64 / length.as_secs_f64()) as u64;
         self.slow_writes += window.slow_writes;
+        if 2 * window.long_writes < window.writes {
+            self.tolerance_percent = self.tolerance_percent.saturating_sub(TOLERANCE_STEP_PERCENT);
+        }
         if 2 * window.slow_writes <= window.writes || used <= RATE_MIN / 2 {
             self.slow_writes = 0;
             for _ in 0..(length.div_duration_f64(WINDOW) as u32).min(LAPSE_WINDOWS) {
@@ -183,6 +194,9 @@ impl State {
             }
         } else if self.automatic.is_some() || self.slow_writes >= SLOW_WRITES_MIN {
             let rate = used.min(self.automatic.unwrap_or(used)) / 100 * CUT_PERCENT;
+            if rate <= RATE_MIN {
+                self.tolerance_percent = (self.tolerance_percent + TOLERANCE_STEP_PERCENT).min(100);
+            }
             (self.automatic, self.calm_windows) = (Some(rate.max(RATE_MIN)), 0);
         }
     }
@@ -258,5 +272,22 @@ mod tests {
         assert_eq!(budget.take(at(0), 1).as_secs(), 13);
         let _urgency = budget.hurry_flushes();
         assert_eq!(budget.take_for_flush(at(0), 100), Duration::ZERO);
+    }
+
+    #[test]
+    fn a_constant_latency_does_not_keep_the_limit_at_its_floor() {
+        let budget = DiskBudget::default();
+        let limit_after = |period: std::ops::Range<u64>, latency| {
+            let mut delays = LogDelays::default();
+            delays.record(Duration::from_millis(latency), 0);
+            for now in period.step_by(50).map(at) {
+                budget.take(now, 1 << 20);
+                budget.report(now, &delays, 0);
+            }
+            budget.limit()
+        };
+        assert_eq!(limit_after(0..30_000, 40), None);
+        assert_eq!(limit_after(30_000..33_000, 1), None);
+        assert_eq!(limit_after(33_000..34_000, 40), Some(RATE_MIN));
     }
 }

@@ -374,6 +374,7 @@ impl RaftLoop {
             && log.unflushed_bytes() >= ctx.config.replay_cap_bytes
             && ctx.disk() < DiskUsage::Exhausted
         {
+            let _urgency = ctx.resources.disk_budget.hurry_flushes();
             let completion = loop {
                 match shard.inbox.take_engine_completion() {
                     Some(completion) => break completion,
