@@ -100,6 +100,9 @@ impl FlowControl {
             return Ok(());
         }
         add(&ctx.metrics.throttled_writes_total, 1);
+        if for_followers.is_some() {
+            base::rare::reached("write throttled for a follower");
+        }
         let now = executor::now();
         let own_start = if pressure > 0 { self.next_write.get().max(now) } else { now };
         let start = own_start.max(for_followers.unwrap_or(now));

@@ -77,6 +77,11 @@ impl SimEngineSource {
         self.with(|state| state.disks.values().for_each(|disk| disk.set_full(is_full)));
     }
 
+    /// Sets the compaction debt of the open engines.
+    pub(super) fn set_l0_depth(&self, files: u64) {
+        self.with(|state| state.open.values().for_each(|engine| engine.set_l0_depth(files)));
+    }
+
     /// Changes the fault rates of the open engines.
     pub(super) fn update_faults(&self, change: &dyn Fn(SimEngineFaults) -> SimEngineFaults) {
         let (engines, faults) = self.with(|state| (state.open.clone(), state.faults));

@@ -80,6 +80,8 @@ features! {
     SstCorruption 40,
     /// A disk is full during other faults.
     FullDisks 25,
+    /// A node's compactions are far behind during other faults.
+    CompactionDebt 25,
     /// A node is down or isolated during other faults.
     Outages 40,
     /// At the end, all nodes but one are lost.

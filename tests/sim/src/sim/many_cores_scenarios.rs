@@ -128,11 +128,7 @@ impl Cluster {
         let client = self.start_hibernating();
         let follower = (self.must_get_leader().node + 1) % self.nodes.len();
         [60, 0].map(|files| {
-            for engine in self.nodes[follower].engines.current() {
-                if let engine::Engine::Sim(engine) = engine {
-                    engine.set_l0_depth(files);
-                }
-            }
+            self.nodes[follower].engines.set_l0_depth(files);
             self.run_for(Duration::from_secs(5));
             self.must_put(&client, key(0), RECOVERY_LIMIT);
             self.run_for(Duration::from_millis(300));

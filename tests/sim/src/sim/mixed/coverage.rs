@@ -46,6 +46,7 @@ pub const RARE_STATES: &[&str] = &[
     "unsafe recovery from one node",
     "work for a hibernating peer",
     "write blocked by a shared lock",
+    "write throttled for a follower",
 ];
 
 /// The pairs of switches and the rare states of some runs.

@@ -50,7 +50,13 @@ impl Cluster {
         }
         let (full, out) = (self.maybe_draw_node(Feature::FullDisks), self.maybe_draw_node(Feature::Outages));
         let down = out.filter(|_| self.prng.one_in(2));
-        tracing::info!(time = ?self.sim.now(), ?fault, index, full, out, down, "a round starts");
+        let indebted = self.maybe_draw_node(Feature::CompactionDebt);
+        tracing::info!(time = ?self.sim.now(), ?fault, index, full, out, down, indebted, "a round starts");
+        if let Some(node) = indebted {
+            // From 60 files, the node refuses writes.
+            self.nodes[node].engines.set_l0_depth(self.prng.range(50, 65));
+            self.wait_ms(0, 1500);
+        }
         full.inspect(|node| self.fill_disk(*node));
         match (down, out) {
             (Some(node), _) => self.kill(node),
@@ -62,6 +68,7 @@ impl Cluster {
             self.inject(fault, index);
         }
         self.sim.heal_all();
+        indebted.inspect(|node| self.nodes[*node].engines.set_l0_depth(0));
         full.inspect(|node| self.nodes[*node].set_full(&self.sim, false));
         if let Some(node) = down.filter(|node| !self.sim.running(self.nodes[*node].sim)) {
             self.restart_node(node);
