@@ -461,6 +461,9 @@ fn builder(config: &ServerConfig, window_bytes: u32) -> h2::server::Builder {
         .reset_stream_duration(LOCAL_RESET_RETENTION)
         .max_pending_accept_reset_streams(UNACCEPTED_RESETS_MAX)
         .max_local_error_reset_streams(Some(STREAM_ERRORS_MAX));
+    // h2 closes a connection whose unread small frames exceed this. Its default follows the window, and with 64 KiB
+    // allows only about 200 heartbeats or batches.
+    builder.data_frame_budget((config.connection_window_bytes as usize / 2).max(1 << 20));
     if window_bytes > 0 {
         builder.initial_connection_window_size(window_bytes);
     }

@@ -16,14 +16,21 @@ def frame(kind, flags=0, stream=0, payload=b""):
     return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
 
 
-def call(connection, path, stream):
-    """Makes a gRPC call with an empty request. Returns whether a response message arrives."""
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS)
+
+
+def request_headers(path, stream):
     fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "basalt"}
     fields["content-type"] = "application/grpc"
     # Literal fields of HPACK, without indexing.
     block = "".join(f"\0{chr(len(name))}{name}{chr(len(value))}{value}" for name, value in fields.items()).encode()
+    return frame(HEADERS, END_HEADERS, stream, block)
+
+
+def call(connection, path, stream):
+    """Makes a gRPC call with an empty request. Returns whether a response message arrives."""
     try:
-        connection.sendall(frame(HEADERS, END_HEADERS, stream, block) + frame(DATA, END_STREAM, stream, bytes(5)))
+        connection.sendall(request_headers(path, stream) + frame(DATA, END_STREAM, stream, bytes(5)))
         has_message = False
         with connection.makefile("rb") as frames:
             while len(head := frames.read(9)) == 9:
@@ -49,7 +56,7 @@ def run(stack, root, count=10_000):
             before, connections = proc_value(pid, "status", "VmRSS"), []
             for _ in range(count):
                 connection = sockets.enter_context(socket.create_connection(address.rsplit(":", 1), timeout=10))
-                connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS))
+                connection.sendall(PREFACE)
                 if call(connection, path, 1):
                     connections.append(connection)
             served = sum(call(connection, path, 3) for connection in connections)
