@@ -25,6 +25,7 @@ mod member;
 mod metrics;
 mod server;
 mod signal;
+mod slices;
 pub mod storage;
 
 pub use config::{ANNOUNCED_VERSION, PdConfig, ProcessConfig};

@@ -40,11 +40,18 @@ pub async fn read(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Returns the OS error. The file is then unchanged, or has the new contents but not durably.
 pub async fn write_atomic(path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()> {
+    write_atomic_owned(path, bytes.to_owned()).await
+}
+
+/// Like [`write_atomic`], without a copy on the core.
+///
+/// # Errors
+/// See [`write_atomic`].
+pub async fn write_atomic_owned(path: impl AsRef<Path>, bytes: Vec<u8>) -> io::Result<()> {
     let path = path.as_ref().to_owned();
     if context::backend() == IoKind::Sim {
-        return sim::fs::write_atomic(&path, bytes).await;
+        return sim::fs::write_atomic(&path, &bytes).await;
     }
-    let bytes = bytes.to_owned();
     blocking(Class::Background, move || replace(&path, &bytes)).await
 }
 
@@ -148,11 +155,18 @@ fn create_and_sync(path: &Path) -> io::Result<()> {
 }
 
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    /// A log on the same disk may have to wait for a whole sync.
+    const SYNC_BYTES: usize = 1 << 20;
     let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
     name.push(".tmp");
     let temporary = path.with_file_name(name);
     let written = File::create(&temporary).and_then(|mut file| {
-        file.write_all(bytes)?;
+        for (index, piece) in bytes.chunks(SYNC_BYTES).enumerate() {
+            if index > 0 {
+                file.sync_data()?;
+            }
+            file.write_all(piece)?;
+        }
         file.sync_all()
     });
     let replaced = written.and_then(|()| std::fs::rename(&temporary, path));

@@ -14,9 +14,11 @@ const OPERATORS_MAX: usize = 50;
 const HOT_PEERS_PER_CORE: usize = 6;
 
 /// Returns everything but the heat map.
-pub(crate) fn state(leader_state: &LeaderState) -> Value {
+pub(crate) async fn state(leader_state: &LeaderState) -> Value {
     let stores = leader_state.peek().stores();
     let stores = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
+    let mut described = Vec::new();
+    crate::slices::visit_all(stores, |store| described.push(describe_store(leader_state, store))).await;
     // A count from before the first region heartbeat would show a new cluster as healthy.
     let unhealthy = leader_state.regions.health().filter(|health| health.checked > 0).map(|health| {
         json!({
@@ -26,7 +28,7 @@ pub(crate) fn state(leader_state: &LeaderState) -> Value {
         })
     });
     let requests = leader_state.history.requests();
-    json!({
+    let mut state = json!({
         "cluster_id": leader_state.identity.cluster_id.0.to_string(),
         "version": env!("CARGO_PKG_VERSION"),
         "leader": leader_state.identity.name,
@@ -34,11 +36,13 @@ pub(crate) fn state(leader_state: &LeaderState) -> Value {
         "regions": leader_state.regions.tree().len(),
         "unhealthy_regions": unhealthy,
         "differences": differences(leader_state).iter().map(ToString::to_string).collect::<Value>(),
-        "stores": stores.map(|store| describe_store(leader_state, store)).collect::<Value>(),
         "operators": operators(leader_state),
         "points": requests.points,
         "slow_requests": requests.slow.iter().rev().map(describe_slow).collect::<Value>(),
-    })
+    });
+    // `json!` would copy them.
+    state["stores"] = Value::Array(described);
+    state
 }
 
 /// Returns the rows of the heat map, and its columns from the oldest.

@@ -7,6 +7,7 @@
 //! Only Go clients get such responses. The other Go caller, client-go's region cache, drops down peers anyway.
 
 use crate::leader::LeaderState;
+use crate::slices::visit_all;
 use pd_core::schedule::DISCONNECTED_AFTER;
 use proto::metapb::Peer;
 use proto::pdpb::{GetRegionResponse, PeerStats, ScanRegionsResponse};
@@ -14,36 +15,39 @@ use proto::rpc::CallContext;
 use raftstore::membership::has_quorum;
 
 /// Moves disconnected followers from each region's peers to its down peers, if a quorum remains.
-pub(super) fn omit_disconnected_peers(
+pub(super) async fn omit_disconnected_peers(
     leader_state: &LeaderState,
     cx: &CallContext,
-    response: &mut ScanRegionsResponse,
-) {
+    mut response: ScanRegionsResponse,
+) -> ScanRegionsResponse {
     if !is_go_client(cx) {
-        return;
+        return response;
     }
-    for entry in &mut response.regions {
+    visit_all(&mut response.regions, |entry| {
         let leader = entry.leader.unwrap_or_default();
         let is_kept = |peer: &Peer| peer.id == leader.id || is_peer_connected(leader_state, peer);
-        let Some(region) = entry.region.as_mut().filter(|region| has_quorum(region, is_kept)) else { continue };
+        let Some(region) = entry.region.as_mut().filter(|region| has_quorum(region, is_kept)) else { return };
         entry.pending_peers.retain(is_kept);
         entry.down_peers.retain(|down| down.peer.as_ref().is_some_and(is_kept));
         for peer in region.peers.extract_if(.., |peer| !is_kept(peer)) {
             let down_seconds = leader_state.stores.silence(peer.store_id).as_secs();
             entry.down_peers.push(PeerStats { peer: Some(peer), down_seconds });
         }
-    }
+    })
+    .await;
+    response
 }
 
 /// Removes disconnected peers from a region's pending peers.
-pub(super) fn omit_disconnected_pending_peers(
+pub(super) async fn omit_disconnected_pending_peers(
     leader_state: &LeaderState,
     cx: &CallContext,
-    response: &mut GetRegionResponse,
-) {
+    mut response: GetRegionResponse,
+) -> GetRegionResponse {
     if is_go_client(cx) {
         response.pending_peers.retain(|peer| is_peer_connected(leader_state, peer));
     }
+    response
 }
 
 fn is_peer_connected(leader_state: &LeaderState, peer: &Peer) -> bool {

@@ -3,29 +3,27 @@
 use crate::leader::LeaderState;
 use crate::leader::regions::handle_region_heartbeat;
 use crate::leader::streams::Binding;
+use executor::Class;
 use pd_core::region_tree::UpdateError;
 use proto::pdpb::{
     ErrorType, RegionHeartbeatRequest, RegionHeartbeatResponse, ReportBucketsRequest, ReportBucketsResponse,
 };
 use proto::rpc::{Inbound, Outbound, Status};
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The interval of empty keepalive responses.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// Heartbeats between two yields to other tasks. A new leader gets thousands from each store at once.
-const YIELD_EVERY: u64 = 8;
-
 /// Handles heartbeats until the store closes the stream.
 pub(super) async fn serve_region_heartbeats(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     mut requests: Inbound<RegionHeartbeatRequest>,
     responses: Outbound<RegionHeartbeatResponse>,
 ) -> Result<(), Status> {
     let mut binding = Binding::new(leader_state, responses.clone());
     let mut rebind_at = executor::now();
     let mut keepalive = executor::now() + KEEPALIVE;
-    let mut handled = 0_u64;
     loop {
         let Ok(request) = executor::timeout(keepalive.since(executor::now()), requests.next()).await else {
             let alive = RegionHeartbeatResponse { header: leader_state.header(), ..RegionHeartbeatResponse::default() };
@@ -44,27 +42,39 @@ pub(super) async fn serve_region_heartbeats(
             return Ok(());
         }
         let store = request.leader.as_ref().map_or(0, |leader| leader.store_id);
-        // A removed store may still lead its old regions, with epochs that would hide the recovered ones.
-        if leader_state.peek().is_failed_store(store) {
-            return Err(Status::unknown(format!("store {store} was removed by an unsafe recovery")));
-        }
         let now = executor::now();
         if binding.store() != Some(store) || now >= rebind_at {
+            check_not_failed(leader_state, store)?;
             if leader_state.peek().store(store).is_none() {
                 return Err(Status::unknown(format!("invalid store ID {store}, not found")));
             }
             binding.bind(store);
             rebind_at = now + KEEPALIVE;
         }
-        match handle_region_heartbeat(leader_state, &request).await? {
-            Ok(None) => {}
-            Ok(Some(step)) => responses.send(&step).await?,
-            Err(refused) => responses.send(&rejection(leader_state, &request, &refused)).await?,
+        // A new leader gets thousands from each store at once. In the connection's task they would hold up timestamps.
+        let handled = executor::spawn_local(Class::Scan, respond(Rc::clone(leader_state), store, request));
+        if let Some(response) = handled.await? {
+            responses.send(&response).await?;
         }
-        handled += 1;
-        if handled.is_multiple_of(YIELD_EVERY) {
-            executor::yield_now().await;
-        }
+    }
+}
+
+async fn respond(
+    leader_state: Rc<LeaderState>,
+    store: u64,
+    request: RegionHeartbeatRequest,
+) -> Result<Option<RegionHeartbeatResponse>, Status> {
+    leader_state.proposals.admit_heartbeat().await?;
+    check_not_failed(&leader_state, store)?;
+    let handled = handle_region_heartbeat(&leader_state, &request);
+    Ok(handled.unwrap_or_else(|refused| Some(rejection(&leader_state, &request, &refused))))
+}
+
+/// A removed store may still lead its old regions, with epochs that would hide the recovered ones.
+fn check_not_failed(leader_state: &LeaderState, store: u64) -> Result<(), Status> {
+    match leader_state.peek().is_failed_store(store) {
+        true => Err(Status::unknown(format!("store {store} was removed by an unsafe recovery"))),
+        false => Ok(()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The leader's gRPC services: functions over the [`LeaderState`] that decode, check and respond.
 //!
 //! A response must come from committed state, under the lease. `LeaderState::read` and `write` ensure that for the
-//! durable state. A handler that responds from memory checks the lease after its last await, and a stream for each
+//! durable state. A handler that responds from memory checks the lease when it reads that, and a stream for each
 //! message.
 
 mod cores;
@@ -20,6 +20,7 @@ mod pd_gc;
 mod pd_operators;
 mod pd_recover;
 mod pd_regions;
+mod pd_scans;
 mod pd_stores;
 mod pd_timestamps;
 mod resource_manager;

@@ -8,7 +8,7 @@ use super::global_config::{load_global_config, store_global_config, watch_global
 use super::heartbeat::{serve_bucket_reports, serve_region_heartbeats};
 use super::pd_stores::{put_store, store_heartbeat};
 use super::pd_timestamps::serve_tso;
-use super::{disconnected_peers, pd_gc, pd_operators, pd_regions, pd_stores, pd_timestamps};
+use super::{disconnected_peers, pd_gc, pd_operators, pd_regions, pd_scans, pd_stores, pd_timestamps};
 use crate::leader::LeaderState;
 use crate::leader::recovery::learn_from_store;
 use pd_core::state::{STORE_START, StoreStart};
@@ -41,10 +41,9 @@ macro_rules! cluster_methods {
                 if let Some(header) = self.0.not_bootstrapped_header() {
                     return Ok($response { header: Some(header), ..$response::default() });
                 }
-                $module::$method(&self.0, request).await$(.map(|mut response| {
-                    disconnected_peers::$adapt(&self.0, &_cx, &mut response);
-                    response
-                }))?
+                let response = $module::$method(&self.0, request).await?;
+                $(let response = disconnected_peers::$adapt(&self.0, &_cx, response).await;)?
+                Ok(response)
             }
         )*
     };
@@ -155,8 +154,8 @@ impl Pd for PdHandler {
         pd_regions::get_region: GetRegionRequest => GetRegionResponse;
         pd_regions::get_prev_region: GetRegionRequest => GetRegionResponse;
         pd_regions::get_region_by_id: GetRegionByIdRequest => GetRegionResponse, omit_disconnected_pending_peers;
-        pd_regions::scan_regions: ScanRegionsRequest => ScanRegionsResponse, omit_disconnected_peers;
-        pd_regions::batch_scan_regions: BatchScanRegionsRequest => BatchScanRegionsResponse;
+        pd_scans::scan_regions: ScanRegionsRequest => ScanRegionsResponse, omit_disconnected_peers;
+        pd_scans::batch_scan_regions: BatchScanRegionsRequest => BatchScanRegionsResponse;
         pd_regions::ask_split: AskSplitRequest => AskSplitResponse;
         pd_regions::report_split: ReportSplitRequest => ReportSplitResponse;
         pd_regions::ask_batch_split: AskBatchSplitRequest => AskBatchSplitResponse;

@@ -1,14 +1,18 @@
 //! Additions to `pdpb.PD` that clients newer than release 8.5 use: `QueryRegion`, which client-go may use for all
 //! region lookups, `AllocID` with a count, and the GC state API (`gc_state`).
 //!
-//! The messages are defined by hand because the generated protocol is that of release 8.5.
+//! The messages are defined by hand because the generated protocol is that of release 8.5. Region scans pass through
+//! here too, because the generated service would encode their responses on the core.
 
 use super::gc_state::{GC_METHODS, handle_gc_method};
+use super::pd::PdHandler;
+use super::pd_scans::REGIONS_ON_CORE_MAX;
 use crate::leader::LeaderState;
 use crate::leader::scheduling::ids_allocated;
+use crate::slices;
 use bytes::Bytes;
 use pd_core::region_tree::Region;
-use proto::pdpb::PeerStats;
+use proto::pdpb::{Pd as _, PeerStats};
 use proto::rpc::{CallContext, Inbound, LocalFuture, Outbound, RawInbound, RawOutbound, Service, Shape, Status};
 use proto::{metapb, pdpb, rpc};
 use std::collections::BTreeMap;
@@ -101,10 +105,20 @@ impl<S: Service> Service for ExtendedPdService<S> {
         if let Some((method, _)) = GC_METHODS.iter().find(|(name, _)| *name == method) {
             return Box::pin(async move { handle_gc_method(&leader_state, method, request).await });
         }
-        if method != "AllocID" {
-            return self.inner.unary(method, cx, request);
+        match method {
+            "AllocID" => {
+                Box::pin(async move { Ok(rpc::encode(&alloc_ids(&leader_state, rpc::decode(request)?).await?)) })
+            }
+            "ScanRegions" => Box::pin(async move {
+                let response = PdHandler(leader_state).scan_regions(cx, rpc::decode(request)?).await?;
+                Ok(slices::encode(response.regions.len() > REGIONS_ON_CORE_MAX, response).await)
+            }),
+            "BatchScanRegions" => Box::pin(async move {
+                let response = PdHandler(leader_state).batch_scan_regions(cx, rpc::decode(request)?).await?;
+                Ok(slices::encode(response.regions.len() > REGIONS_ON_CORE_MAX, response).await)
+            }),
+            _ => self.inner.unary(method, cx, request),
         }
-        Box::pin(async move { Ok(rpc::encode(&alloc_ids(&leader_state, rpc::decode(request)?).await?)) })
     }
 
     fn stream(

@@ -4,7 +4,7 @@ use crate::leader::LeaderState;
 use crate::leader::recovery::skip_ids_of;
 use crate::leader::regions::apply_split_regions;
 use crate::leader::scheduling::{ids_allocated, regions_split};
-use pd_core::region_tree::{RangesError, Region, ScanRange};
+use pd_core::region_tree::Region;
 use proto::metapb;
 use proto::pdpb::*;
 use proto::rpc::Status;
@@ -78,55 +78,6 @@ fn region_response(
         down_peers: region.down_peers.clone(),
         pending_peers: region.pending_peers.clone(),
         buckets: leader_state.regions.buckets_of(&region, need_buckets),
-    })
-}
-
-pub(super) async fn scan_regions(
-    leader_state: &LeaderState,
-    request: ScanRegionsRequest,
-) -> Result<ScanRegionsResponse, Status> {
-    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    leader_state.regions.wait_until_covered(&request.start_key).await;
-    leader_state.check_serving()?;
-    let mut response = ScanRegionsResponse { header: leader_state.header(), ..ScanRegionsResponse::default() };
-    let region_tree = leader_state.regions.tree();
-    for region in region_tree.scan(&request.start_key, &request.end_key).take(limit) {
-        response.region_metas.push(region.meta.clone());
-        response.leaders.push(region.leader.unwrap_or_default());
-        response.regions.push(region.to_list_entry(None));
-    }
-    Ok(response)
-}
-
-pub(super) async fn batch_scan_regions(
-    leader_state: &LeaderState,
-    request: BatchScanRegionsRequest,
-) -> Result<BatchScanRegionsResponse, Status> {
-    let range = |range: KeyRange| ScanRange { start: range.start_key, end: range.end_key };
-    let ranges: Vec<_> = request.ranges.into_iter().map(range).collect();
-    let limit = usize::try_from(request.limit).unwrap_or(0);
-    let started = executor::now();
-    let found = loop {
-        let found = leader_state.regions.tree().scan_ranges(&ranges, limit, request.contain_all_key_range);
-        if found != Err(RangesError::Hole) || !leader_state.regions.lookups().wait_for_hole_report(started).await {
-            break found;
-        }
-    };
-    leader_state.check_serving()?;
-    Ok(match found {
-        Ok(regions) => {
-            let entry = |region: &Rc<Region>| {
-                region.to_list_entry(leader_state.regions.buckets_of(region, request.need_buckets))
-            };
-            BatchScanRegionsResponse { header: leader_state.header(), regions: regions.iter().map(entry).collect() }
-        }
-        Err(error) => {
-            let kind = match error {
-                RangesError::Hole => ErrorType::RegionsNotContainAllKeyRange,
-                RangesError::Inverted | RangesError::Overlapping => ErrorType::Unknown,
-            };
-            BatchScanRegionsResponse { header: leader_state.error(kind, error), regions: Vec::new() }
-        }
     })
 }
 

@@ -54,7 +54,7 @@ pub(super) async fn get_store(
         let header = leader_state.header_of(&ClusterError::StoreNotFound(request.store_id));
         return Ok(GetStoreResponse { header, ..GetStoreResponse::default() });
     };
-    let stats = leader_state.stores.report(store.id).stats;
+    let stats = StoreStats::clone(&leader_state.stores.report(store.id).stats);
     Ok(GetStoreResponse {
         header: leader_state.header(),
         store: Some(leader_state.stores.with_heartbeat(store)),

@@ -1,16 +1,18 @@
 //! `/hotspot`: read and write flow from the latest heartbeats, and the load of the cores. No history is kept.
 
 use super::encoding::{Query, rfc3339};
-use super::{Failure, Reply, ok};
+use super::{Failure, Reply, ok, ok_large};
 use crate::leader::LeaderState;
+use crate::slices::visit_all;
 use base::UnixTime;
 use pd_core::region_tree::{Region, RegionTree, read_queries, write_queries};
 use pd_core::schedule::load::{HotPeer, StoreLoad};
 use pd_core::schedule::view::peer_on;
 use proto::metapb::{PeerRole, StoreState};
 use proto::pdpb::{StoreStats, TimeInterval};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 /// Minimum bytes, and keys or queries, per second of a hot peer, as in PD.
 const WRITTEN_MIN: (f64, f64) = (1024.0, 32.0);
@@ -25,20 +27,22 @@ struct Flow<'a> {
     queries: f64,
 }
 
-pub(super) fn get(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
+type Flows<'a> = Box<dyn Iterator<Item = Flow<'a>> + 'a>;
+
+pub(super) async fn get(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     match path {
-        ["regions", "write"] => ok(peers(leader_state, query, write_flows, WRITTEN_MIN)),
-        ["regions", "read"] => ok(peers(leader_state, query, read_flows, READ_MIN)),
+        ["regions", "write"] => peers(leader_state, query, write_flows, WRITTEN_MIN).await,
+        ["regions", "read"] => peers(leader_state, query, read_flows, READ_MIN).await,
         ["regions", "history"] => ok(json!({ "history_hot_region": [] })),
         ["stores"] => ok(stores(leader_state)),
-        ["cores"] => ok(cores(leader_state)),
+        ["cores"] => ok_large(cores(leader_state).await).await,
         ["buckets"] => ok(json!({})),
         _ => Err(Failure::not_found()),
     }
 }
 
 /// Returns the latest stats of all stores except tombstones.
-fn reports(leader_state: &LeaderState) -> Vec<(u64, StoreStats)> {
+fn reports(leader_state: &LeaderState) -> Vec<(u64, Rc<StoreStats>)> {
     let (state, reports) = (leader_state.peek(), &leader_state.stores);
     let live = state.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
     live.map(|store| (store.id, reports.report(store.id).stats)).collect()
@@ -64,7 +68,7 @@ fn stores(leader_state: &LeaderState) -> Value {
 }
 
 /// Lists the cores of the stores that report them, with the load from which the schedulers plan.
-fn cores(leader_state: &LeaderState) -> Value {
+async fn cores(leader_state: &LeaderState) -> Value {
     let peer_json = |peer: &HotPeer| {
         let load = peer.load.round() as u64;
         json!({ "region_id": peer.region, "is_leader": peer.is_leader, "load": load })
@@ -82,58 +86,68 @@ fn cores(leader_state: &LeaderState) -> Value {
         });
         json!({ "store_id": store, "cores": cores.collect::<Value>() })
     };
-    json!({ "stores": leader_state.scheduler().controller().loads.stores().iter().map(store_json).collect::<Value>() })
+    let ids = Vec::from_iter(leader_state.scheduler().controller().loads.stores().keys().copied());
+    let mut stores = Vec::new();
+    visit_all(ids, |id| {
+        stores.extend(leader_state.scheduler().controller().loads.stores().get_key_value(&id).map(store_json));
+    })
+    .await;
+    Value::from_iter([("stores", stores)])
 }
 
 /// Returns the write flow of a store's peers, as reported by their leaders. The queries are the store's own.
-fn write_flows<'a>(region_tree: &'a RegionTree, store: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
+fn write_flows<'a>(region_tree: &'a RegionTree, store: u64, stats: &'a StoreStats) -> Flows<'a> {
     let ids = region_tree.store_totals(store).into_iter().flat_map(|totals| totals.peers_from(0));
     let queries: BTreeMap<u64, u64> =
         stats.peer_stats.iter().map(|peer| (peer.region_id, write_queries(peer.query_stats))).collect();
-    let flow = |region: &'a Region| {
+    let flow = move |region: &'a Region| {
         let queries = queries.get(&region.meta.id).map_or(0.0, |queries| *queries as f64 / seconds(stats.interval));
         let (flow, seconds) = (&region.flow, region.flow_seconds() as f64);
         Flow { region, bytes: flow.bytes_written as f64 / seconds, keys: flow.keys_written as f64 / seconds, queries }
     };
-    ids.filter_map(|id| region_tree.by_id(id)).map(|region| flow(region)).collect()
+    Box::new(ids.filter_map(|id| region_tree.by_id(id)).map(move |region| flow(region)))
 }
 
 /// Returns the read flow of a store's peers, as reported by the store.
-fn read_flows<'a>(region_tree: &'a RegionTree, _: u64, stats: &StoreStats) -> Vec<Flow<'a>> {
+fn read_flows<'a>(region_tree: &'a RegionTree, _: u64, stats: &'a StoreStats) -> Flows<'a> {
     let seconds = seconds(stats.interval);
     let reported = stats.peer_stats.iter().filter_map(|peer| Some((region_tree.by_id(peer.region_id)?, peer)));
-    let flow = reported.map(|(region, peer)| Flow {
+    let flow = reported.map(move |(region, peer)| Flow {
         region,
         bytes: peer.read_bytes as f64 / seconds,
         keys: peer.read_keys as f64 / seconds,
         queries: read_queries(peer.query_stats) as f64 / seconds,
     });
-    flow.collect()
+    Box::new(flow)
 }
 
 /// Lists the hot peers and hot leaders of each store. `store_id=` selects stores.
-fn peers(
+async fn peers(
     leader_state: &LeaderState,
     query: &Query,
-    flows: for<'a> fn(&'a RegionTree, u64, &StoreStats) -> Vec<Flow<'a>>,
+    flows: for<'a> fn(&'a RegionTree, u64, &'a StoreStats) -> Flows<'a>,
     (bytes_min, keys_min): (f64, f64),
-) -> Value {
+) -> Reply {
     let selected: Vec<&[u8]> = query.all("store_id").collect();
-    let region_tree = leader_state.regions.tree();
-    let (mut as_peer, mut as_leader) = (BTreeMap::new(), BTreeMap::new());
+    let (mut as_peer, mut as_leader) = (Map::new(), Map::new());
     for (store, stats) in reports(leader_state) {
         if !selected.is_empty() && !selected.contains(&store.to_string().as_bytes()) {
             continue;
         }
-        let mut hot = flows(&region_tree, store, &stats);
-        hot.retain(|flow| flow.bytes >= bytes_min || flow.keys.max(flow.queries) >= keys_min);
-        hot.sort_by(|a, b| b.bytes.total_cmp(&a.bytes));
-        hot.truncate(HOT_PEERS_MAX);
+        let (region_tree, mut hot) = (leader_state.regions.tree().clone(), Vec::<Flow<'_>>::new());
+        visit_all(flows(&region_tree, store, &stats), |flow| {
+            if flow.bytes >= bytes_min || flow.keys.max(flow.queries) >= keys_min {
+                hot.insert(hot.partition_point(|other| other.bytes >= flow.bytes), flow);
+                hot.truncate(HOT_PEERS_MAX);
+            }
+        })
+        .await;
         let leaders: Vec<&Flow<'_>> = hot.iter().filter(|flow| is_led_by(flow.region, store)).collect();
-        as_leader.insert(store, summary(store, &leaders));
-        as_peer.insert(store, summary(store, &hot.iter().collect::<Vec<_>>()));
+        as_leader.insert(store.to_string(), summary(store, &leaders));
+        as_peer.insert(store.to_string(), summary(store, &hot.iter().collect::<Vec<_>>()));
+        executor::yield_now().await;
     }
-    json!({ "as_peer": as_peer, "as_leader": as_leader })
+    ok_large(Value::from_iter([("as_peer", as_peer), ("as_leader", as_leader)])).await
 }
 
 fn is_led_by(region: &Region, store: u64) -> bool {

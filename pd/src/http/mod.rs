@@ -75,6 +75,11 @@ fn ok(value: Value) -> Reply {
     Ok(HttpResponse::json(200, value.to_string()))
 }
 
+/// Like [`ok`], but encodes and frees the value on the blocking pool.
+async fn ok_large(value: Value) -> Reply {
+    Ok(HttpResponse::json(200, executor::blocking(executor::Class::Background, move || value.to_string()).await))
+}
+
 fn json_body<'a, T: serde::Deserialize<'a>>(request: &'a HttpRequest) -> Result<T, Failure> {
     serde_json::from_slice(&request.body).map_err(Failure::bad_request)
 }
@@ -90,7 +95,7 @@ async fn route(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Reply {
         ("GET", ["pd", "api", "v1", rest @ ..]) => get(leader_state, rest, &query).await,
         (_, ["pd", "api", "v1", rest @ ..]) => change(leader_state, request, rest, &query).await,
         (_, ["pd", "api", "v2", "keyspaces", rest @ ..]) => keyspaces::route(leader_state, request, rest, &query).await,
-        ("GET", ["console", "data", "state"]) => ok(console::state(leader_state)),
+        ("GET", ["console", "data", "state"]) => ok_large(console::state(leader_state).await).await,
         ("GET", ["console", "data", "heat-map"]) => ok(console::heat_map(leader_state)),
         _ => Err(Failure::not_found()),
     }
@@ -114,7 +119,7 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["region", "id", id, rest @ ..] => region_labels::of_region(leader_state, id, rest).await,
         ["region", "key", key] => regions::by_key(leader_state, key, query),
         ["stats", "region"] => regions::stats(leader_state, query).await,
-        ["hotspot", rest @ ..] => hot::get(leader_state, rest, query),
+        ["hotspot", rest @ ..] => hot::get(leader_state, rest, query).await,
         ["operators"] => operators::list(leader_state, query),
         ["operators", "records"] => operators::records(leader_state),
         ["operators", region] => operators::by_region(leader_state, region),

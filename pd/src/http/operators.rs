@@ -47,6 +47,7 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
     let body: Body = json_body(request)?;
     match body.name.as_str() {
         "scatter-region" => {
+            crate::leader::scheduling::refresh_stores(leader_state);
             let outcome = scatter_one(leader_state, body.region_id, &body.group).await;
             outcome.map_err(|refused| failure(AddOperatorError::Refused(refused)))?;
         }
@@ -122,7 +123,8 @@ pub(super) async fn scatter(
     retry_limit: u64,
 ) -> Reply {
     if regions.is_empty() {
-        regions = leader_state.regions.tree().scan(start, end).map(|region| region.meta.id).collect();
+        let tree = leader_state.regions.tree().clone();
+        crate::slices::visit_all(tree.scan(start, end), |region| regions.push(region.meta.id)).await;
     }
     let scattered = scatter_regions(leader_state, &regions, group, retry_limit).await?;
     ok(json!({ "processed-percentage": scattered.percentage }))

@@ -4,6 +4,7 @@ use super::encoding::{Query, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
 use crate::leader::LeaderState;
 use crate::leader::scheduling::split::split_at;
+use crate::slices::visit_all;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use net::{HttpRequest, HttpResponse};
@@ -14,11 +15,11 @@ use proto::metapb;
 use proto::pdpb::PeerStats;
 use serde_json::{Value, json};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Regions visited or serialized between two yields to other tasks.
-const YIELD_EVERY: usize = 256;
+/// A list is built in pieces of this size, because a growing string would be copied.
+const PIECE_BYTES: usize = 64 << 10;
 /// Default limit of lists by key or by rank, as in PD.
 const LIST_DEFAULT: i64 = 16;
 /// Minimum bucket width of the key count histogram, as in PD.
@@ -71,28 +72,26 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
             _ => return Err(Failure::not_found()),
         }
     };
-    let mut body = format!("{{\"count\":{},\"regions\":[", regions.len());
-    for (index, slice) in regions.chunks(YIELD_EVERY).enumerate() {
-        for (offset, region) in slice.iter().enumerate() {
-            if index + offset > 0 {
-                body.push(',');
-            }
-            body.push_str(&to_json(region).to_string());
-        }
-        executor::yield_now().await;
-    }
-    body.push_str("]}");
-    Ok(HttpResponse::json(200, body))
+    Ok(HttpResponse::json(200, list_body(regions).await))
 }
 
-/// Calls `visit` for each region, and lets other tasks run in between.
-async fn visit_all<'a>(regions: impl Iterator<Item = &'a Rc<Region>>, mut visit: impl FnMut(&Rc<Region>)) {
-    for (count, region) in (1_usize..).zip(regions) {
-        visit(region);
-        if count.is_multiple_of(YIELD_EVERY) {
-            executor::yield_now().await;
+async fn list_body(regions: Vec<Rc<Region>>) -> String {
+    let (mut pieces, mut piece) = (Vec::new(), format!("{{\"count\":{},\"regions\":[", regions.len()));
+    let mut separator = "";
+    visit_all(regions, |region| {
+        let json = to_json(&region).to_string();
+        if piece.len() + json.len() >= PIECE_BYTES {
+            pieces.push(std::mem::replace(&mut piece, String::with_capacity(PIECE_BYTES)));
         }
+        piece.extend([std::mem::replace(&mut separator, ","), &json]);
+    })
+    .await;
+    piece.push_str("]}");
+    if pieces.is_empty() {
+        return piece;
     }
+    pieces.push(piece);
+    executor::blocking(executor::Class::Background, move || pieces.concat()).await
 }
 
 async fn select<'a>(
@@ -141,13 +140,14 @@ fn rank(by: &str) -> Option<fn(&Region) -> u64> {
 /// Returns the `limit` highest-ranked regions in descending order. Only those regions are sorted.
 async fn top(region_tree: &RegionTree, rank: fn(&Region) -> u64, limit: i64) -> Vec<Rc<Region>> {
     let limit = usize::try_from(limit).unwrap_or(0).min(TOP_MAX);
-    let mut ranked = Vec::with_capacity(region_tree.len());
-    visit_all(region_tree.iter(), |region| ranked.push((Reverse(rank(region)), region.meta.id))).await;
-    if limit < ranked.len() {
-        ranked.select_nth_unstable(limit);
-        ranked.truncate(limit);
-    }
-    ranked.sort_unstable();
+    let mut ranked = BTreeSet::new();
+    visit_all(region_tree.iter(), |region| {
+        ranked.insert((Reverse(rank(region)), region.meta.id));
+        if ranked.len() > limit {
+            ranked.pop_last();
+        }
+    })
+    .await;
     ranked.into_iter().filter_map(|(_, id)| region_tree.by_id(id).cloned()).collect()
 }
 

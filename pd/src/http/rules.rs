@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use std::rc::Rc;
 
 /// Regions examined between two yields to other tasks.
-const YIELD_EVERY: usize = 256;
+const YIELD_EVERY: usize = 32;
 
 /// An item of `POST /config/rules/batch`.
 #[derive(Deserialize)]

@@ -23,6 +23,8 @@ const PROPOSAL_BYTES: usize = 512 << 10;
 const QUEUE_BYTES_MAX: usize = 8 << 20;
 /// How long a command waits for space in the queue before it is rejected.
 const ADMIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Region heartbeats wait while this many changes are queued.
+const HEARTBEAT_BACKLOG_MAX: usize = 1024;
 
 struct QueuedChanges {
     number: u64,
@@ -79,6 +81,14 @@ impl ProposalQueue {
             let text = format!("PD's journal is too slow: {} bytes are waiting to be committed", self.bytes.get());
             Status::resource_exhausted(text)
         })
+    }
+
+    /// Waits until a region heartbeat may add a change. After a pause of the disk, the Raft loops apply the whole queue
+    /// at once, and a queue full of regions would take longer than the election timeout.
+    pub(crate) async fn admit_heartbeat(&self) -> Result<(), Status> {
+        self.wait_for(|| (self.queue.borrow().len() < HEARTBEAT_BACKLOG_MAX).then_some(())).await?;
+        self.admit().await?;
+        if self.is_closed() { Err(not_leader()) } else { Ok(()) }
     }
 
     /// Returns the size of the queue in bytes.

@@ -11,6 +11,7 @@ use super::{Member, etcd};
 use crate::grpc::SERVICES;
 use crate::leader::{LeaderState, not_leader};
 use bytes::Bytes;
+use executor::Class;
 use futures_util::FutureExt as _;
 use proto::rpc::{self, CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
 use std::pin::pin;
@@ -35,11 +36,16 @@ pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
     names.into_iter().map(|name| Rc::new(Dispatcher { name, member: Rc::clone(member) }) as Rc<dyn Service>).collect()
 }
 
+enum CallKind {
+    Unary(Class),
+    Stream,
+}
+
 impl Dispatcher {
     /// Starts a call on the leader's service, after any short lapse of the lease. A stream ends with its client.
     fn serve<T: 'static>(
         &self,
-        is_stream: bool,
+        kind: CallKind,
         start: impl FnOnce(&dyn Service) -> LocalFuture<Result<T, Status>> + 'static,
     ) -> LocalFuture<Result<T, Status>> {
         let (member, name) = (Rc::clone(&self.member), self.name);
@@ -51,7 +57,10 @@ impl Dispatcher {
             let term = member.serving_term().ok_or_else(not_leader)?;
             let service = term.service(name).ok_or_else(|| Status::no_method(name, ""))?;
             let work = start(&**service);
-            if is_stream { until_term_ends(&term.leader_state, work).await } else { term.requests.run(work).await }
+            match kind {
+                CallKind::Stream => until_term_ends(&term.leader_state, work).await,
+                CallKind::Unary(class) => term.requests.run(class, work).await,
+            }
         })
     }
 
@@ -125,7 +134,8 @@ impl Service for Dispatcher {
             return response;
         }
         let method = method.to_owned();
-        self.serve(false, move |service| service.unary(&method, cx, request))
+        let class = if method.ends_with("ScanRegions") { Class::Scan } else { Class::Foreground };
+        self.serve(CallKind::Unary(class), move |service| service.unary(&method, cx, request))
     }
 
     fn stream(
@@ -149,6 +159,6 @@ impl Service for Dispatcher {
             return service.stream(method, cx, inbound, outbound);
         }
         let method = method.to_owned();
-        self.serve(true, move |service| service.stream(&method, cx, inbound, outbound))
+        self.serve(CallKind::Stream, move |service| service.stream(&method, cx, inbound, outbound))
     }
 }

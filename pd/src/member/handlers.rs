@@ -3,15 +3,15 @@
 use super::Member;
 use super::conf_change::from_wire;
 use super::raft_client::REMOVED;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use net::HttpRequest;
 use pd_core::raft::{Membership, Snapshot};
 use prost::Message as _;
 use proto::memberpb::{
-    ForwardedHttpRequest, ForwardedHttpResponse, MemberRequest, MemberResponse, Members, RaftBatch, RaftResponse,
-    SnapshotChunk, SnapshotResponse,
+    ForwardedHttpRequest, ForwardedHttpResponse, MemberRequest, MemberResponse, Members, MembersService, RaftBatch,
+    RaftResponse, SnapshotChunk, SnapshotResponse,
 };
-use proto::rpc::{CallContext, Inbound, Status};
+use proto::rpc::{self, CallContext, Inbound, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
 use raftstore::LogPosition;
 use raftstore::eraftpb::Message;
 use std::rc::Rc;
@@ -19,7 +19,60 @@ use std::rc::Rc;
 /// The maximum snapshot size. The state is held in memory, so real snapshots are far smaller.
 const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
-pub(super) struct MembersHandler(pub(super) Rc<Member>);
+/// A larger response to a forwarded REST request is encoded on the blocking pool.
+const BODY_ON_CORE_BYTES_MAX: usize = 256 << 10;
+
+/// The largest body that fits in a message to another member.
+const BODY_BYTES_MAX: usize = (256 << 20) - 1024;
+
+/// The generated service, except that it would encode every REST response on the core.
+pub(super) struct MemberService {
+    handler: Rc<MembersHandler>,
+    generated: MembersService<MembersHandler>,
+}
+
+impl MemberService {
+    pub(super) fn new(member: Rc<Member>) -> MemberService {
+        let handler = Rc::new(MembersHandler(member));
+        MemberService { generated: MembersService::new(Rc::clone(&handler)), handler }
+    }
+}
+
+impl Service for MemberService {
+    fn name(&self) -> &'static str {
+        self.generated.name()
+    }
+
+    fn shape(&self, method: &str) -> Option<Shape> {
+        self.generated.shape(method)
+    }
+
+    fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
+        if method != "Http" {
+            return self.generated.unary(method, cx, request);
+        }
+        let handler = Rc::clone(&self.handler);
+        Box::pin(async move {
+            let response = handler.http(cx, rpc::decode(request)?).await?;
+            if response.body.len() > BODY_BYTES_MAX {
+                return Err(Status::resource_exhausted("the response exceeds 256 MiB; send the request to the leader"));
+            }
+            Ok(crate::slices::encode(response.body.len() > BODY_ON_CORE_BYTES_MAX, response).await)
+        })
+    }
+
+    fn stream(
+        &self,
+        method: &str,
+        cx: CallContext,
+        inbound: Box<dyn RawInbound>,
+        outbound: Rc<dyn RawOutbound>,
+    ) -> LocalFuture<Result<(), Status>> {
+        self.generated.stream(method, cx, inbound, outbound)
+    }
+}
+
+struct MembersHandler(Rc<Member>);
 
 impl MembersHandler {
     /// Checks the group id, not the membership: a new member may send messages before this one applies its addition.

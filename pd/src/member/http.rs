@@ -4,6 +4,7 @@ use super::Member;
 use super::group::{MemberInfo, with_scheme};
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
+use executor::Class;
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
 use pd_core::raft::MemberRole;
 use proto::memberpb::{ForwardedHttpRequest, MemberAction, MemberRequest, MembersClient};
@@ -116,9 +117,10 @@ pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -
         ("GET", ["version"]) => json_of(&json!({ "etcdserver": "3.5.0", "etcdcluster": "3.5.0" })),
         _ => match member.serving_term() {
             Some(term) => {
+                let class = if request.method == "GET" { Class::Background } else { Class::Foreground };
                 let (leader_state, request) = (Rc::clone(&term.leader_state), request.clone());
                 let work = Box::pin(async move { Ok(http::handle(leader_state, &request).await) });
-                term.requests.run(work).await.unwrap_or_else(|status| error(503, &status.message))
+                term.requests.run(class, work).await.unwrap_or_else(|status| error(503, &status.message))
             }
             None => no_leader(),
         },

@@ -51,7 +51,6 @@ use executor::Notify;
 use net::Router;
 use pd_core::raft::{LeaseState, Node, Snapshot};
 use proto::etcdserverpb::{ClusterService, MaintenanceService};
-use proto::memberpb::MembersService;
 use raft_client::RaftClient;
 use raftstore::eraftpb::Message;
 use std::cell::{Cell, RefCell};
@@ -133,12 +132,12 @@ impl Member {
     /// Adds every service to `router`.
     pub(crate) fn routes(self: &Rc<Self>, router: Router) -> Router {
         let etcd = Rc::new(status::EtcdStatus(Rc::clone(self)));
-        let members = Rc::new(handlers::MembersHandler(Rc::clone(self)));
+        let members = Rc::new(handlers::MemberService::new(Rc::clone(self)));
         let router = dispatch::dispatchers(self).into_iter().fold(router, Router::add);
         router
             .add(Rc::new(ClusterService::new(Rc::clone(&etcd))))
             .add(Rc::new(MaintenanceService::new(etcd)))
-            .add(Rc::new(MembersService::new(members)))
+            .add(members)
             .add(diagnostics::service(&self.config.data_dir))
     }
 

@@ -32,8 +32,13 @@ impl Requests {
         Rc::strong_count(&self.running).saturating_sub(Rc::strong_count(&self.waiting))
     }
 
-    /// Runs `work` until it or the term ends. Dropping the future does not stop it.
-    pub(super) async fn run<T: 'static>(&self, mut work: LocalFuture<Result<T, Status>>) -> Result<T, Status> {
+    /// Runs `work` until it or the term ends. Dropping the future does not stop it. It continues in `class` after its
+    /// first wait or yield.
+    pub(super) async fn run<T: 'static>(
+        &self,
+        class: Class,
+        mut work: LocalFuture<Result<T, Status>>,
+    ) -> Result<T, Status> {
         if self.abandoned() >= ABANDONED_MAX {
             return Err(Status::resource_exhausted("PD has too many unfinished requests; retry later"));
         }
@@ -47,6 +52,6 @@ impl Requests {
             let _running = running;
             until_term_ends(&leader_state, work).await
         };
-        executor::spawn_local(Class::Foreground, finish).await
+        executor::spawn_local(class, finish).await
     }
 }

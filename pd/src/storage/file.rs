@@ -285,8 +285,9 @@ impl Inner {
         let image_path = self.dir.join(IMAGE);
         let bytes =
             executor::blocking(Class::Background, move || block::encode_image(sequence, number, &image.encode())).await;
-        executor::fs::write_atomic(&image_path, &bytes).await.map_err(io("write", &image_path))?;
-        self.last_image.set((number, bytes.len() as u64));
+        let len = bytes.len() as u64;
+        executor::fs::write_atomic_owned(&image_path, bytes).await.map_err(io("write", &image_path))?;
+        self.last_image.set((number, len));
         let names = executor::fs::read_dir(&self.dir).await.map_err(io("list", &self.dir))?;
         for name in names.iter().filter(|name| number_of(name).is_some_and(|old| old < number)) {
             let path = self.dir.join(name);

@@ -3,17 +3,19 @@
 //! hyper parses and encodes messages. [`stream`] applies the timeouts, and a rejection closes the connection.
 //! hyper's timers and `Date` header are off, so the system clock cannot affect a simulated run.
 
+mod body;
 mod stream;
 
 use crate::memory::BodyCharge;
 use crate::metrics::add;
 use crate::server::CoreShared;
 use crate::server::plain::{BodyBuffer, HEAD_BYTES_MAX, HttpHandler, HttpRequest, HttpResponse, Rejection};
+use body::ResponseBody;
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use http::header::{CONNECTION, HeaderValue};
 use http::{Request, Response, Version};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
@@ -67,7 +69,7 @@ pub(crate) async fn serve(
 }
 
 impl Connection<'_> {
-    async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(&self, request: Request<Incoming>) -> Response<ResponseBody> {
         let is_single_use = request.version() == Version::HTTP_10 && !request.headers().contains_key(CONNECTION);
         match self.read_request(request).await {
             Ok((request, _charge)) => {
@@ -96,8 +98,8 @@ impl Connection<'_> {
     }
 }
 
-fn to_hyper(response: HttpResponse, close: bool) -> Response<Full<Bytes>> {
-    let mut response = response.into_http().map(Full::new);
+fn to_hyper(response: HttpResponse, close: bool) -> Response<ResponseBody> {
+    let mut response = response.into_http().map(ResponseBody);
     if close {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }

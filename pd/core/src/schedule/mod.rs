@@ -284,8 +284,15 @@ impl Scheduler {
 
     /// Checks the running operators, patrols the next batch of regions and runs the schedulers.
     pub fn tick(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> TickOutput {
+        let (mut commands, ids) = self.start_tick(now, region_tree);
+        commands.extend(ids.into_iter().filter_map(|id| self.patrol(now, region_tree, id)));
+        self.finish_tick(now, region_tree, prng, commands)
+    }
+
+    /// The first part of a [`tick`](Self::tick). Returns the running operators' commands, and the regions to patrol.
+    pub fn start_tick(&mut self, now: Instant, region_tree: &RegionTree) -> (Vec<ScheduleCommand>, Vec<u64>) {
         let cluster = cluster!(self, now, region_tree);
-        let mut commands = self.controller.tick(&cluster);
+        let commands = self.controller.tick(&cluster);
         self.splits.evict_expired(self.config.split_merge_interval, now);
         self.paused.retain(|_, period| period.end > now);
         // Urgent regions keep their turn while no repair can start.
@@ -293,7 +300,22 @@ impl Scheduler {
         let mut ids = if can_repair { self.patrol.next_urgent(region_tree) } else { Vec::new() };
         ids.extend(self.evacuations.tick(&cluster).into_iter().filter(|_| can_repair));
         ids.extend(self.patrol.next_batch(region_tree));
-        commands.extend(ids.into_iter().filter_map(|id| self.check(now, region_tree, id, Trigger::Patrol)));
+        (commands, ids)
+    }
+
+    /// Checks one region, if it still exists. Returns the first command of a new operator.
+    pub fn patrol(&mut self, now: Instant, region_tree: &RegionTree, id: u64) -> Option<ScheduleCommand> {
+        self.check(now, region_tree, id, Trigger::Patrol)
+    }
+
+    /// The last part of a tick, which adds to the unsent `commands` of the others.
+    pub fn finish_tick(
+        &mut self,
+        now: Instant,
+        region_tree: &RegionTree,
+        prng: &mut Prng,
+        mut commands: Vec<ScheduleCommand>,
+    ) -> TickOutput {
         commands.extend(self.schedule(now, region_tree, prng));
         commands.extend(self.schedule_load(now, region_tree, prng));
         let busy = !commands.is_empty()

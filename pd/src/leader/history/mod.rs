@@ -18,7 +18,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const COLUMN_INTERVAL: Duration = Duration::from_secs(10);
 const PAUSE_PER_REGION: Duration = Duration::from_micros(50);
 /// Regions that are visited between two yields to other tasks.
-const BATCH: usize = 256;
+const BATCH: usize = 64;
 /// The bytes that count as one request, as in the load of a core.
 const BYTES_PER_UNIT: f64 = 4096.0;
 
@@ -55,7 +55,7 @@ pub(crate) async fn sample_requests(leader_state: Rc<LeaderState>) {
 pub(crate) async fn sample_regions(leader_state: Rc<LeaderState>) {
     loop {
         let regions = leader_state.regions.tree().len();
-        let (mut column, hot) = (ColumnBuilder::new(regions), hot_leaders(&leader_state));
+        let (mut column, hot) = (ColumnBuilder::new(regions), hot_leaders(&leader_state).await);
         let mut cursor = Some(bytes::Bytes::new());
         while let Some(from) = cursor {
             cursor = {
@@ -75,12 +75,17 @@ pub(crate) async fn sample_regions(leader_state: Rc<LeaderState>) {
 }
 
 /// Returns the load of the hot regions from the core heartbeats, which are more recent than the region heartbeats.
-fn hot_leaders(leader_state: &LeaderState) -> BTreeMap<u64, f64> {
-    let (scheduler, requests) = (leader_state.scheduler(), leader_state.history.requests());
-    let stores = scheduler.controller().loads.stores().iter();
-    let reporting = stores.filter(|(store, _)| requests.is_reporting(**store, executor::now()));
-    let peers = reporting.flat_map(|(_, load)| load.peers().values());
-    peers.filter(|peer| peer.is_leader).map(|peer| (peer.region, peer.load)).collect()
+async fn hot_leaders(leader_state: &LeaderState) -> BTreeMap<u64, f64> {
+    let mut stores = Vec::from_iter(leader_state.scheduler().controller().loads.stores().keys().copied());
+    stores.retain(|store| leader_state.history.requests().is_reporting(*store, executor::now()));
+    let mut hot = BTreeMap::new();
+    crate::slices::visit_all(stores, |store| {
+        if let Some(load) = leader_state.scheduler().controller().loads.stores().get(&store) {
+            hot.extend(load.peers().values().filter(|peer| peer.is_leader).map(|peer| (peer.region, peer.load)));
+        }
+    })
+    .await;
+    hot
 }
 
 /// Returns the load in a region's last heartbeat, or 0 if the next one is overdue.

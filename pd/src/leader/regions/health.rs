@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Otherwise the pause between two counts is this long per region: 50 s for a million.
 const PAUSE_PER_REGION: Duration = Duration::from_micros(50);
 /// Regions counted between two yields to other tasks.
-const BATCH: usize = 256;
+const BATCH: usize = 64;
 /// A region without a heartbeat for this long has no leader. Leaders report every minute by default.
 const LEADERLESS_AFTER_S: u64 = 300;
 /// Differences between replicas that the metrics and the console name.

@@ -59,6 +59,7 @@ impl Regions {
     /// Removes a region from the tree until its next heartbeat.
     pub(crate) fn evict(&self, id: u64) {
         self.tree.borrow_mut().remove(id);
+        self.resolved_ts.borrow_mut().forget_regions(&[id]);
     }
 
     pub(crate) fn report_buckets(&self, buckets: metapb::Buckets) {
@@ -79,11 +80,11 @@ impl Regions {
 
 /// Applies a heartbeat to the region tree and returns the operator step to send, if any. Metadata changes are
 /// proposed without waiting for the commit, because the region's leader reports again after a PD restart.
-pub(crate) async fn handle_region_heartbeat(
+/// Call it right after `ProposalQueue::admit_heartbeat`.
+pub(crate) fn handle_region_heartbeat(
     leader_state: &LeaderState,
     request: &RegionHeartbeatRequest,
-) -> Result<Result<Option<RegionHeartbeatResponse>, UpdateError>, Status> {
-    leader_state.proposals.admit().await?;
+) -> Result<Option<RegionHeartbeatResponse>, UpdateError> {
     request.region.iter().for_each(|region| skip_ids_of(leader_state, region));
     let now_s = executor::unix_time().seconds();
     let reported = request.region.as_ref().zip(request.leader);
@@ -99,7 +100,7 @@ pub(crate) async fn handle_region_heartbeat(
         Ok(accepted) => accepted,
         Err(refused) => {
             add(&leader_state.metrics.region_heartbeats_refused_total, 1);
-            return Ok(Err(refused));
+            return Err(refused);
         }
     };
     add(&leader_state.metrics.region_heartbeats_total, 1);
@@ -116,7 +117,7 @@ pub(crate) async fn handle_region_heartbeat(
         leader_state.proposals.enqueue_changes();
         regions_removed(leader_state, &accepted.overlapped);
     }
-    Ok(Ok(step_for(leader_state, id)))
+    Ok(step_for(leader_state, id))
 }
 
 /// Adds the regions of a split to the region tree atomically. With separate heartbeats, clients would find no

@@ -27,6 +27,8 @@ pub(crate) struct ResolvedTsTracker {
     /// Each store's latest report. It decreases when the store gets a region with an old lock.
     reports: BTreeMap<u64, u64>,
     leader_moves: BTreeMap<u64, LeaderMove>,
+    /// Their timestamps and regions, by store. In a new term, every region's first heartbeat counts as a move.
+    moves_by_store: BTreeMap<u64, BTreeSet<(u64, u64)>>,
     min: Option<u64>,
 }
 
@@ -38,7 +40,9 @@ impl ResolvedTsTracker {
 
     pub(super) fn forget_regions(&mut self, ids: &[u64]) {
         for id in ids {
-            self.leader_moves.remove(id);
+            if let Some(LeaderMove { store, resolved_ts }) = self.leader_moves.remove(id) {
+                self.moves_by_store.entry(store).or_default().remove(&(resolved_ts, *id));
+            }
         }
     }
 
@@ -69,14 +73,23 @@ impl ResolvedTsTracker {
 
     /// Records a leader move after the region tree has accepted the region.
     pub(super) fn record_leader_move(&mut self, region: u64, leader_move: Option<LeaderMove>) {
-        self.leader_moves.extend(leader_move.map(|leader_move| (region, leader_move)));
+        let Some(leader_move) = leader_move else { return };
+        self.forget_regions(&[region]);
+        self.leader_moves.insert(region, leader_move);
+        self.moves_by_store.entry(leader_move.store).or_default().insert((leader_move.resolved_ts, region));
+    }
+
+    fn report(&mut self, store: u64, ts: u64) {
+        self.reports.insert(store, ts);
+        for (_, region) in self.moves_by_store.remove(&store).unwrap_or_default() {
+            self.leader_moves.remove(&region);
+        }
     }
 
     /// Returns the minimum. It never decreases, and does not advance while one of `stores` has not reported.
-    fn min(&mut self, region_tree: &RegionTree, stores: &BTreeSet<u64>) -> Option<u64> {
-        self.leader_moves.retain(|id, _| region_tree.by_id(*id).is_some());
+    fn min(&mut self, stores: &BTreeSet<u64>) -> Option<u64> {
         let reported = stores.iter().map(|store| self.reports.get(store).copied().unwrap_or(0));
-        let min = reported.chain(self.leader_moves.values().map(|leader_move| leader_move.resolved_ts)).min();
+        let min = reported.chain(self.moves_by_store.values().filter_map(|moves| Some(moves.first()?.0))).min();
         // 0 stands for an unknown value, and `u64::MAX` is not a real timestamp.
         self.min = self.min.max(min.filter(|min| !matches!(*min, 0 | u64::MAX)));
         self.min
@@ -85,9 +98,7 @@ impl ResolvedTsTracker {
 
 impl Regions {
     pub(crate) fn report_resolved_ts(&self, store: u64, ts: u64) {
-        let mut tracker = self.resolved_ts.borrow_mut();
-        tracker.reports.insert(store, ts);
-        tracker.leader_moves.retain(|_, leader_move| leader_move.store != store);
+        self.resolved_ts.borrow_mut().report(store, ts);
     }
 
     pub(crate) fn forget_store(&self, store: u64) {
@@ -97,7 +108,7 @@ impl Regions {
 
 /// Returns the cluster's minimum resolved timestamp, or `None` while it is unknown.
 pub(crate) fn min_resolved_ts(leader_state: &LeaderState) -> Option<u64> {
-    leader_state.regions.resolved_ts.borrow_mut().min(&leader_state.regions.tree(), &resolving_stores(leader_state))
+    leader_state.regions.resolved_ts.borrow_mut().min(&resolving_stores(leader_state))
 }
 
 /// Returns the latest reports of the stores that count towards the minimum.
@@ -117,4 +128,23 @@ fn resolving_stores(leader_state: &LeaderState) -> BTreeSet<u64> {
     let stores =
         leader_state.peek().stores().into_iter().filter(|store| store.state() != metapb::StoreState::Tombstone);
     stores.map(|store| store.id).filter(may_lead).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_counts_until_its_latest_store_reports_or_its_region_is_gone() {
+        let (mut tracker, stores) = (ResolvedTsTracker::default(), BTreeSet::from([1]));
+        for (region, store, resolved_ts) in [(7, 1, 10), (7, 2, 10), (8, 2, 20), (9, 1, 5)] {
+            tracker.record_leader_move(region, Some(LeaderMove { store, resolved_ts }));
+        }
+        tracker.report(1, 30);
+        assert_eq!((tracker.min(&stores), tracker.leader_moves.len()), (Some(10), 2));
+        tracker.forget_regions(&[7]);
+        assert_eq!(tracker.min(&stores), Some(20));
+        tracker.report(2, 40);
+        assert_eq!((tracker.min(&stores), tracker.leader_moves.len()), (Some(30), 0));
+    }
 }

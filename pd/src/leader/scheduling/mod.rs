@@ -14,6 +14,7 @@ use super::stores::liveness::save_disconnected_stores;
 use super::stores::removal::tombstone_silent_stores;
 use super::unsafe_recovery::time_out_recovery;
 use crate::config::PdConfig;
+use crate::slices::Slice;
 use base::{Instant, UnixTime};
 use bytes::Bytes;
 use operators::{fetch_ids, push_all};
@@ -23,13 +24,15 @@ use proto::metapb::{self};
 use proto::rpc::Status;
 use region_labels::expire_labels;
 use std::cell::{Cell, Ref, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
 const BOOTSTRAP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the timeout of an unsafe recovery is checked.
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Ticks reuse their view of the stores for this long per store, and for at most a second.
+const PAUSE_PER_STORE: Duration = Duration::from_millis(1);
 
 /// The scheduler and its current settings.
 pub(crate) struct Scheduling {
@@ -108,6 +111,7 @@ impl Scheduling {
 /// Runs the scheduler until the term ends.
 pub(crate) async fn schedule(leader_state: Rc<LeaderState>) {
     let mut wait = BOOTSTRAP_POLL_INTERVAL.min(leader_state.scheduling.defaults.patrol_region_interval);
+    let mut stores_due = executor::now();
     loop {
         executor::sleep(wait).await;
         if !leader_state.is_serving() || !leader_state.peek().is_bootstrapped() {
@@ -125,21 +129,40 @@ pub(crate) async fn schedule(leader_state: Rc<LeaderState>) {
             // Force a reload of the settings.
             leader_state.scheduling.persisted.take();
         }
-        refresh_stores(&leader_state);
-        let now = executor::now();
-        let ticked = executor::with_rng(|prng| {
-            let region_tree = leader_state.regions.tree();
-            leader_state.scheduler_mut().tick(now, &region_tree, prng)
-        });
-        wait = ticked.wait;
-        push_all(&leader_state, ticked.commands).await;
+        let checks_stores = executor::now() >= stores_due;
+        if checks_stores {
+            refresh_stores(&leader_state);
+            stores_due = executor::now() + PAUSE_PER_STORE * leader_state.scheduler().stores().len().min(1000) as u32;
+        }
+        let Some(next) = tick(&leader_state).await else { continue };
+        wait = next;
         executor::yield_now().await;
         // Ignore errors from a slow journal: the next tick retries.
         let _ = fetch_ids(&leader_state).await;
         let _ = expire_labels(&leader_state).await;
-        let _ = save_disconnected_stores(&leader_state).await;
-        let _ = tombstone_silent_stores(&leader_state).await;
+        if checks_stores {
+            let _ = save_disconnected_stores(&leader_state).await;
+            let _ = tombstone_silent_stores(&leader_state).await;
+        }
     }
+}
+
+/// Runs a tick in slices. Returns the time until the next, or `None` if an unsafe recovery starts meanwhile.
+/// Steps are sent before each yield, because their operators may be cancelled then.
+async fn tick(leader_state: &LeaderState) -> Option<Duration> {
+    let (regions, mut slice, mut unreachable) = (&leader_state.regions, Slice::start(), BTreeSet::new());
+    let scheduler = || (!leader_state.unsafe_recovery.is_running()).then(|| leader_state.scheduler_mut());
+    let (steps, ids) = scheduler()?.start_tick(executor::now(), &regions.tree());
+    push_all(leader_state, steps, &mut unreachable).await;
+    for id in ids {
+        let step = scheduler()?.patrol(executor::now(), &regions.tree(), id);
+        push_all(leader_state, step, &mut unreachable).await;
+        slice.step().await;
+    }
+    let now = executor::now();
+    let output = executor::with_rng(|prng| Some(scheduler()?.finish_tick(now, &regions.tree(), prng, Vec::new())))?;
+    push_all(leader_state, output.commands, &mut unreachable).await;
+    Some(output.wait)
 }
 
 /// Changes the settings and waits for the commit.

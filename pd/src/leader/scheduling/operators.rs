@@ -31,8 +31,11 @@ pub(crate) fn step_for(leader_state: &LeaderState, region: u64) -> Option<Region
 }
 
 /// Sends operator steps. A lost step is sent again on the region's next heartbeat, or after a few seconds.
-pub(super) async fn push_all(leader_state: &LeaderState, steps: Vec<ScheduleCommand>) {
-    let mut unreachable = BTreeSet::new();
+pub(super) async fn push_all(
+    leader_state: &LeaderState,
+    steps: impl IntoIterator<Item = ScheduleCommand>,
+    unreachable: &mut BTreeSet<u64>,
+) {
     for step in steps {
         if !unreachable.contains(&step.store) && !push(leader_state, &step).await {
             unreachable.insert(step.store);
@@ -66,10 +69,19 @@ pub(crate) async fn add_operator(
     region: u64,
     request: &Request,
 ) -> Result<(), AddOperatorError> {
+    refresh_stores(leader_state);
+    add_operator_of_batch(leader_state, region, request).await
+}
+
+/// Like [`add_operator`], for a caller that has refreshed the view of the stores.
+pub(super) async fn add_operator_of_batch(
+    leader_state: &LeaderState,
+    region: u64,
+    request: &Request,
+) -> Result<(), AddOperatorError> {
     if leader_state.unsafe_recovery.is_running() {
         return Err(AddOperatorError::Recovering);
     }
-    refresh_stores(leader_state);
     let plan = leader_state.scheduler().request(executor::now(), &leader_state.regions.tree(), region, request)?;
     let Some(step) = start_operator(leader_state, plan).await? else { return Ok(()) };
     if !push(leader_state, &step).await && matches!(request, Request::Split(..)) {

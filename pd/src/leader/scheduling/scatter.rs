@@ -41,6 +41,7 @@ pub(crate) async fn scatter_regions(
         if round > 0 {
             executor::sleep(ROUND_WAIT).await;
         }
+        super::refresh_stores(leader_state);
         let mut busy = Vec::new();
         for (at, id) in remaining.into_iter().enumerate() {
             match scatter_one(leader_state, id, group).await {

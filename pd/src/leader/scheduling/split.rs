@@ -1,7 +1,8 @@
 //! Splits regions at keys given by a client. PD sends the split to each region's leader on its heartbeat stream.
 
 use super::LeaderState;
-use super::operators::add_operator;
+use super::operators::add_operator_of_batch;
+use crate::slices::{Slice, visit_all};
 use bytes::Bytes;
 use pd_core::schedule::Request;
 use proto::pdpb::*;
@@ -20,12 +21,14 @@ const POLLS_PER_ROUND: usize = 20;
 pub(crate) async fn split_at(leader_state: &LeaderState, keys: &[Bytes], retry_limit: u64) -> (u64, Vec<u64>) {
     let rounds = if retry_limit == 0 { ROUNDS } else { retry_limit.min(ROUNDS_MAX) };
     'rounds: for _ in 0..rounds {
-        let missing = not_yet_split(leader_state, keys);
+        super::refresh_stores(leader_state);
+        let (missing, mut slice) = (not_yet_split(leader_state, keys).await, Slice::start());
         for (region, keys) in missing {
             request_split(leader_state, region, keys).await;
+            slice.step().await;
         }
         for _ in 0..POLLS_PER_ROUND {
-            if not_yet_split(leader_state, keys).is_empty() {
+            if not_yet_split(leader_state, keys).await.is_empty() {
                 break 'rounds;
             }
             executor::sleep(POLL_INTERVAL).await;
@@ -39,14 +42,15 @@ pub(crate) async fn split_at(leader_state: &LeaderState, keys: &[Bytes], retry_l
 }
 
 /// Returns the keys that do not start a region, grouped by the region that contains them.
-fn not_yet_split(leader_state: &LeaderState, keys: &[Bytes]) -> BTreeMap<u64, Vec<Bytes>> {
-    let region_tree = leader_state.regions.tree();
+async fn not_yet_split(leader_state: &LeaderState, keys: &[Bytes]) -> BTreeMap<u64, Vec<Bytes>> {
+    let region_tree = leader_state.regions.tree().clone();
     let mut missing: BTreeMap<u64, Vec<Bytes>> = BTreeMap::new();
-    for key in keys {
+    visit_all(keys, |key| {
         if let Some(region) = region_tree.by_key(key).filter(|region| region.meta.start_key != *key) {
             missing.entry(region.meta.id).or_default().push(key.clone());
         }
-    }
+    })
+    .await;
     missing
 }
 
@@ -54,7 +58,7 @@ async fn request_split(leader_state: &LeaderState, region: u64, mut keys: Vec<By
     keys.sort();
     keys.dedup();
     let split = Request::Split(CheckPolicy::Usekey, keys);
-    if let Err(error) = add_operator(leader_state, region, &split).await {
+    if let Err(error) = add_operator_of_batch(leader_state, region, &split).await {
         tracing::debug!(region, %error, "failed to request a region split");
     }
 }

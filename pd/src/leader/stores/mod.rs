@@ -9,12 +9,13 @@ use proto::metapb;
 use proto::pdpb::StoreStats;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// The latest report of one store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StoreStatsEntry {
-    pub(crate) stats: StoreStats,
+    pub(crate) stats: Rc<StoreStats>,
     /// The arrival time of the last heartbeat in nanoseconds since the epoch; 0 before the first.
     pub(crate) heartbeat_ns: u64,
     /// The monotonic time of the last heartbeat or registration; `None` before the first.
@@ -59,7 +60,8 @@ impl Stores {
 
     pub(crate) fn heartbeat(&self, stats: StoreStats) {
         let (heartbeat_ns, last_contact) = (executor::unix_time().0, Some(executor::now()));
-        let report = StoreStatsEntry { stats, heartbeat_ns, last_contact, silent_before: Duration::ZERO };
+        let report =
+            StoreStatsEntry { stats: Rc::new(stats), heartbeat_ns, last_contact, silent_before: Duration::ZERO };
         self.reports.borrow_mut().insert(report.stats.store_id, report);
     }
 

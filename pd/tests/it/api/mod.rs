@@ -7,6 +7,7 @@ mod diagnostics;
 mod etcd;
 mod gc_state;
 mod global_config;
+mod many_regions;
 mod pd_extensions;
 mod placement;
 mod placement_rules;

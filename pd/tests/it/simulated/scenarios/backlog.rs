@@ -1,6 +1,6 @@
 //! Commands that wait for space in the proposal queue.
 
-use super::{Cluster, address, cx, http_request, secs};
+use super::{Cluster, address, cx, http_request, region_heartbeat, secs, stub};
 use net::{Channel, ChannelConfig};
 use proto::etcdserverpb::{KvClient, LeaseClient, LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
 use std::time::Duration;
@@ -68,4 +68,28 @@ fn leases_still_expire_after_a_backlog() {
     let request = LeaseTimeToLiveRequest { id: 7, keys: false };
     let lease = cluster.run(async move { LeaseClient::new(channel()).lease_time_to_live(cx(), &request).await });
     assert_eq!(lease.expect("a response").ttl, -1);
+}
+
+#[test]
+fn new_regions_wait_for_a_stalled_disk() {
+    let cluster = Cluster::new(1);
+    cluster.bootstrap();
+    let mut request = region_heartbeat(cluster.header(), 1, 6);
+    cluster.slow_disk(0, secs(3));
+    cluster.sim.spawn_on(cluster.client, async move {
+        let pd = stub(0);
+        let (requests, mut responses) = pd.region_heartbeat(Default::default()).await.expect("opens");
+        for id in (1000..4000).rev() {
+            let region = request.region.as_mut().expect("a region");
+            (region.id, region.start_key, region.end_key) = (id, id.to_string().into(), (id + 1).to_string().into());
+            requests.send(&request).await.expect("sent");
+        }
+        while let Ok(Some(_)) = responses.next().await {}
+    });
+    cluster.sim.run_for(secs(2));
+    let count = || cluster.get(0, "regions/count")["count"].as_u64().expect("a count");
+    assert!((1000..=1024).contains(&count()), "{}", count());
+    cluster.slow_disk(0, Duration::ZERO);
+    cluster.sim.run_for(secs(10));
+    assert_eq!(count(), 3000);
 }
