@@ -66,7 +66,7 @@ TESTERS = {"basalt-tests", "basalt-wire", "perf", "test-certificates"}
 MODULE_ORDER = {
     "shard": "staging types peer apply state locks raft router read lifecycle gc snapshot import admin migration "
     "consistency maintenance unsafe_recovery status driver",
-    "pd": "clock metrics signal storage config error leader grpc console http member server",
+    "pd": "clock metrics signal slices storage config error leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import",
     "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
     "drain log_repair survey status control dispatch shutdown startup core_main",

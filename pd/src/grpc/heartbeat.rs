@@ -3,17 +3,22 @@
 use crate::leader::LeaderState;
 use crate::leader::regions::handle_region_heartbeat;
 use crate::leader::streams::Binding;
+use crate::slices::Slice;
 use executor::Class;
 use pd_core::region_tree::UpdateError;
 use proto::pdpb::{
     ErrorType, RegionHeartbeatRequest, RegionHeartbeatResponse, ReportBucketsRequest, ReportBucketsResponse,
 };
 use proto::rpc::{Inbound, Outbound, Status};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// The interval of empty keepalive responses.
 const KEEPALIVE: Duration = Duration::from_secs(60);
+
+/// The most heartbeats that one task handles. Each task costs a poll of the connection.
+const BATCH_MAX: usize = 32;
 
 /// Handles heartbeats until the store closes the stream.
 pub(super) async fn serve_region_heartbeats(
@@ -24,8 +29,13 @@ pub(super) async fn serve_region_heartbeats(
     let mut binding = Binding::new(leader_state, responses.clone());
     let mut rebind_at = executor::now();
     let mut keepalive = executor::now() + KEEPALIVE;
+    let mut after_batch = None;
     loop {
-        let Ok(request) = executor::timeout(keepalive.since(executor::now()), requests.next()).await else {
+        let next = match after_batch.take() {
+            Some(next) => Ok(next),
+            None => executor::timeout(keepalive.since(executor::now()), requests.next()).await,
+        };
+        let Ok(request) = next else {
             let alive = RegionHeartbeatResponse { header: leader_state.header(), ..RegionHeartbeatResponse::default() };
             responses.send(&alive).await?;
             keepalive = executor::now() + KEEPALIVE;
@@ -41,7 +51,7 @@ pub(super) async fn serve_region_heartbeats(
             responses.send(&refusal).await?;
             return Ok(());
         }
-        let store = request.leader.as_ref().map_or(0, |leader| leader.store_id);
+        let store = store_of(&request);
         let now = executor::now();
         if binding.store() != Some(store) || now >= rebind_at {
             check_not_failed(leader_state, store)?;
@@ -51,23 +61,48 @@ pub(super) async fn serve_region_heartbeats(
             binding.bind(store);
             rebind_at = now + KEEPALIVE;
         }
+        let (header, mut batch) = (request.header, VecDeque::from([request]));
+        while batch.len() < BATCH_MAX && after_batch.is_none() {
+            match futures_util::future::poll_immediate(requests.next()).await {
+                Some(Ok(Some(next))) if next.header == header && store_of(&next) == store => batch.push_back(next),
+                None => break,
+                other => after_batch = other,
+            }
+        }
         // A new leader gets thousands from each store at once. In the connection's task they would hold up timestamps.
-        let handled = executor::spawn_local(Class::Scan, respond(Rc::clone(leader_state), store, request));
-        if let Some(response) = handled.await? {
-            responses.send(&response).await?;
+        while !batch.is_empty() {
+            let leader_state = Rc::clone(leader_state);
+            let work = async move { (next_response(&leader_state, &mut batch).await, batch) };
+            let (response, rest) = executor::spawn_local(Class::Scan, work).await;
+            batch = rest;
+            if let Some(response) = response? {
+                responses.send(&response).await?;
+            }
         }
     }
 }
 
-async fn respond(
-    leader_state: Rc<LeaderState>,
-    store: u64,
-    request: RegionHeartbeatRequest,
+fn store_of(request: &RegionHeartbeatRequest) -> u64 {
+    request.leader.map_or(0, |leader| leader.store_id)
+}
+
+/// Handles heartbeats until one needs a response.
+async fn next_response(
+    leader_state: &LeaderState,
+    batch: &mut VecDeque<RegionHeartbeatRequest>,
 ) -> Result<Option<RegionHeartbeatResponse>, Status> {
-    leader_state.proposals.admit_heartbeat().await?;
-    check_not_failed(&leader_state, store)?;
-    let handled = handle_region_heartbeat(&leader_state, &request);
-    Ok(handled.unwrap_or_else(|refused| Some(rejection(&leader_state, &request, &refused))))
+    let mut slice = Slice::start();
+    while let Some(request) = batch.pop_front() {
+        slice.step().await;
+        leader_state.proposals.admit_heartbeat().await?;
+        check_not_failed(leader_state, store_of(&request))?;
+        match handle_region_heartbeat(leader_state, &request) {
+            Ok(None) => {}
+            Ok(step) => return Ok(step),
+            Err(refused) => return Ok(Some(rejection(leader_state, &request, &refused))),
+        }
+    }
+    Ok(None)
 }
 
 /// A removed store may still lead its old regions, with epochs that would hide the recovered ones.

@@ -160,6 +160,13 @@ async fn measure(cluster: &mut PdCluster, empty: &PdCluster, count: u64) {
     let sent = Arc::<AtomicU64>::default();
     let reporter = start_reporter(address, count, sent.clone());
     leader.print_latency(empty, "while the regions are new", after(HEARTBEAT_INTERVAL * 5 / 4)).await;
+    for _ in 0..12 {
+        let backlog = sent.load(Ordering::Relaxed).saturating_sub(heartbeats_handled(&cluster.addresses[index]));
+        if backlog <= count / 100 {
+            break;
+        }
+        leader.print_latency(empty, &format!("{backlog} heartbeats behind"), after(HEARTBEAT_INTERVAL / 6)).await;
+    }
     leader.print_latency(empty, "afterwards", after(HEARTBEAT_INTERVAL)).await;
     println!(
         "{} of {} heartbeats handled",
