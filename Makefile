@@ -196,7 +196,7 @@ core-holds: build
 		"$$(python_environment tests/python/requirements.txt)/bin/python" -B tests/python/core_holds.py
 
 ## One node at size. WHAT=data loads NUMBER (3) GB and updates them for MINUTES (0). WHAT=connections opens NUMBER
-## (10000). WHAT=disk writes for MINUTES (3) to a disk of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
+## (10000). WHAT=disk writes for MINUTES (3) to three disks of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
 size-bench: build
 	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt PYTHONPATH=tests/python \
 		"$$(python_environment tests/python/requirements.txt)/bin/python" -B -m size_bench $(WHAT) $(if $(MINUTES),$(or $(NUMBER),$(error MINUTES needs NUMBER)),$(NUMBER)) $(MINUTES)

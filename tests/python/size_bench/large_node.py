@@ -19,6 +19,8 @@ PLACEHOLDER = b"<table id"
 GETS = 20_000
 UPDATES_PER_TRANSACTION = 200
 GC_LAG_MS = 10_000
+# GC waits for a tenth of garbage in a region, which updates all over 30 GB would not reach in 20 minutes.
+UPDATED_TABLES = 12
 
 
 def table_prefix(table):
@@ -95,9 +97,9 @@ def get(bed, prefixes, is_absent):
 
 
 def warm_up(bed, prefixes):
-    """Reads every 500th row, which loads the partitions of the indexes and filters as far as the cache holds them."""
-    for prefix in prefixes:
-        keys = [row_key(prefix, 2 * row) for row in range(0, ROWS, 500)]
+    """Reads one row in 500 at random, which leaves the block cache as a long run of random gets would."""
+    for prefix in random.choices(prefixes, k=len(prefixes) * ROWS // 500 // 40):
+        keys = [row_key(prefix, 2 * row) for row in random.sample(range(ROWS), 40)]
         bed.ask(prefix, calls.batch_get(keys, bed.cluster.timestamps(1)))
 
 
@@ -142,5 +144,5 @@ def run(stack, root, gigabytes=3, minutes=0):
     warm_up(bed, prefixes)
     for is_absent in (False, True):
         get(bed, prefixes, is_absent)
-    update(bed, prefixes, minutes)
+    update(bed, random.sample(prefixes, min(UPDATED_TABLES, len(prefixes))), minutes)
     print(f"peak memory since the start: {proc_value(bed.store.pid, 'status', 'VmHWM') >> 10} MiB")

@@ -1,14 +1,17 @@
-"""Sixteen shards under writes, on a loop device with a limited write rate. Needs root and the cgroup v1 `blkio`."""
+"""Three nodes of 16 shards under writes, on loop devices with limited write rates. Needs root and cgroup v1 `blkio`."""
 
+import json
 import os
 import random
 import subprocess
 import sys
 import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from client.protos import kv
+from client.replicas import settle
 
 from .testbed import Testbed
 
@@ -19,8 +22,8 @@ RULES = Path("/sys/fs/cgroup/blkio/blkio.throttle.write_bps_device")
 CONFIG = 'basalt.replay-cap = "64MiB"\nbasalt.flush-min-size = "64MiB"\n'
 
 
-def mount(stack, root):
-    image, disk = root / "image", root / "disk"
+def mount(stack, root, number):
+    image, disk = root / f"image-{number}", root / f"disk-{number}"
     disk.mkdir()
     subprocess.run(["mkfs.ext4", "-q", "-T", "largefile", image, "24G"], check=True, stdout=subprocess.DEVNULL)
     subprocess.run(["mount", "-o", "loop,noinit_itable", image, disk], check=True)
@@ -39,23 +42,35 @@ def write(bed, prefix, until):
     return latencies
 
 
+def total(bed, name):
+    return sum(store.metric("basalt_" + name) for store in bed.cluster.stores)
+
+
+def term(bed, region):
+    with urllib.request.urlopen(f"{bed.store.status}/region?region={region.id}", timeout=60) as response:
+        return json.load(response)["term"]
+
+
 def run(stack, root, rate=50, minutes=3):
     if not os.access(RULES, os.W_OK):
         sys.exit(f"cannot limit a disk: {RULES} is not writable")
-    disk = mount(stack, root)
-    bed = Testbed(stack, root, disk / "node", CONFIG, SHARDS)
+    disks = [mount(stack, root, number) for number in range(3)]
+    bed = Testbed(stack, root, disks[0] / "node", CONFIG, SHARDS, [disk / "node" for disk in disks[1:]])
+    settle(bed.cluster)
     prefixes = [b"%02d" % number for number in range(SHARDS)]
-    bed.cluster.split(b"", *prefixes[1:])
+    regions = bed.cluster.split(b"", *prefixes[1:])
     for _ in range(300):
-        if bed.metric("shard_moves_in_total") >= SHARDS - 1:
+        if total(bed, "shard_moves_in_total") >= len(disks) * (SHARDS - 1):
             break
         time.sleep(1)
     else:
         sys.exit("the regions were not spread over the shards")
-    device = f"{os.major(disk.stat().st_dev)}:{os.minor(disk.stat().st_dev)}"
-    RULES.write_text(f"{device} {rate * 10**6}")
-    stack.callback(RULES.write_text, f"{device} 0")
-    stalls, until = bed.metric("shard_log_stalls_total"), time.monotonic() + 60 * minutes
+    for disk in disks:
+        device = f"{os.major(disk.stat().st_dev)}:{os.minor(disk.stat().st_dev)}"
+        RULES.write_text(f"{device} {rate * 10**6}")
+        stack.callback(RULES.write_text, f"{device} 0")
+    terms = sum(term(bed, region) for region in regions)
+    stalls, until = total(bed, "shard_log_stalls_total"), time.monotonic() + 60 * minutes
     with ThreadPoolExecutor(SHARDS) as pool:
         writers = [pool.submit(write, bed, prefix, until) for prefix in prefixes]
         while time.monotonic() < until:
@@ -65,4 +80,5 @@ def run(stack, root, rate=50, minutes=3):
         latencies = sorted(latency for writer in writers for latency in writer.result())
     median, p99, longest = (round(1000 * latencies[int((len(latencies) - 1) * share)]) for share in (0.5, 0.99, 1))
     print(f"{len(latencies) * 0.064 / 60 / minutes:.1f} MB/s of puts; p50 {median}, p99 {p99}, longest {longest} ms")
-    print(f"{bed.metric('shard_log_stalls_total') - stalls} log stalls")
+    print(f"{total(bed, 'shard_log_stalls_total') - stalls} log stalls")
+    print(f"{sum(term(bed, region) for region in regions) - terms} elections or leader transfers")

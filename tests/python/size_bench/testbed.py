@@ -1,4 +1,4 @@
-"""A PD with one node, and the counters of their processes."""
+"""A PD with one measured node, and the counters of their processes."""
 
 import os
 import re
@@ -19,15 +19,17 @@ def cpu_seconds(pid):
 
 
 class Testbed:
-    def __init__(self, stack, root, data, config="", cores=1):
+    def __init__(self, stack, root, data, config="", cores=1, other_data=()):
         self.stack, self.data = stack, data
         self.pd = start_pd(stack, root).ready()
         self.launch = lambda: start_node(stack, root, data, self.pd["address"], config, cores)
+        self.others = [start_node(stack, root, path, self.pd["address"], config, cores).ready() for path in other_data]
         self.start()
 
     def start(self):
         self.server = self.launch()
-        self.cluster = Cluster({"pd": self.pd["address"], "pd_pid": self.pd["pid"], "nodes": [self.server.ready()]})
+        nodes = [self.server.ready(), *self.others]
+        self.cluster = Cluster({"pd": self.pd["address"], "pd_pid": self.pd["pid"], "nodes": nodes})
         self.stack.callback(self.cluster.close)
         self.store = self.cluster.stores[0]
 
