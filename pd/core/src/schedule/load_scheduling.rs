@@ -72,7 +72,7 @@ impl Scheduler {
         self.cores.finish(&mut self.controller, now, region, OperatorStatus::Cancel, "requested by an administrator")
     }
 
-    /// Runs the two schedulers. Stores are balanced first, because that changes the load of their cores.
+    /// Runs the hot-region scheduler. Stores are balanced first, because that changes the load of their cores.
     pub(super) fn schedule_load(
         &mut self,
         now: Instant,
@@ -85,14 +85,12 @@ impl Scheduler {
         if is_due {
             self.load_planned = now;
             self.expire_loads(now);
+            self.stores_to_balance = self.controller.loads.stores().keys().rev().copied().collect();
         }
         if !self.config.schedulers.hot_region || self.is_paused(HOT_REGION, now) {
             self.hot.waiting.clear();
         } else if is_due && self.is_prepared(now, region_tree) {
             self.plan_hot_moves(now, region_tree, prng);
-        }
-        if is_due && self.config.schedulers.balance_core && !self.is_paused(BALANCE_CORE, now) {
-            self.balance_cores(now, region_tree);
         }
         self.start_hot_moves(now, region_tree)
     }
@@ -132,22 +130,27 @@ impl Scheduler {
         commands
     }
 
-    fn balance_cores(&mut self, now: Instant, region_tree: &RegionTree) {
-        let may_move = |store: u64, peer: &HotPeer| {
+    /// Balances the cores of one store. Call it after [`finish_tick`](Self::finish_tick) until it returns false.
+    pub fn balance_next_store(&mut self, now: Instant, region_tree: &RegionTree) -> bool {
+        let Some(store) = self.stores_to_balance.pop() else { return false };
+        if self.config.schedulers.balance_core && !self.is_paused(BALANCE_CORE, now) {
+            self.balance_cores(now, region_tree, store);
+        }
+        true
+    }
+
+    fn balance_cores(&mut self, now: Instant, region_tree: &RegionTree, store: u64) {
+        let may_move = |peer: &HotPeer| {
             peer.size_mib <= self.config.max_movable_hot_peer_size
                 && self.cores.is_schedulable(peer.region, store)
                 && self.controller.is_schedulable(peer.region, now)
                 && region_tree.by_id(peer.region).is_some_and(|region| self.labels.may_balance(region))
         };
-        let mut plans = Vec::new();
         let loads = &self.controller.loads;
-        for (&store, load) in loads.stores().iter().filter(|(_, load)| loads.has_busy_core(load)) {
-            for (peer, core) in core_balance::plan(load, |peer| may_move(store, peer)) {
-                plans.push(CoreMove { region: peer.region, store, to_core: core as u32, is_admin: false });
-            }
-        }
-        for plan in plans {
-            // Another store may have just taken the region. The next plan then finds another peer.
+        let Some(load) = loads.stores().get(&store).filter(|load| loads.has_busy_core(load)) else { return };
+        for (peer, core) in core_balance::plan(load, may_move) {
+            let plan = CoreMove { region: peer.region, store, to_core: core as u32, is_admin: false };
+            // At the limit of operators, the next plan tries again.
             let _ = self.start_core_move(now, plan);
         }
     }

@@ -155,6 +155,8 @@ pub struct Scheduler {
     cores: core_operator::CoreOperators,
     /// When the hot-region and balance-core schedulers last planned.
     load_planned: Instant,
+    /// The stores whose cores this tick has yet to balance, the next one last.
+    stores_to_balance: Vec<u64>,
     paused: BTreeMap<String, Range<Instant>>,
     started: Instant,
     patrol: Patrol,
@@ -187,6 +189,7 @@ impl Scheduler {
             hot: Default::default(),
             cores: Default::default(),
             load_planned: now,
+            stores_to_balance: Vec::new(),
             paused: BTreeMap::new(),
             started: now,
             patrol: Patrol::default(),
@@ -286,7 +289,9 @@ impl Scheduler {
     pub fn tick(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> TickOutput {
         let (mut commands, ids) = self.start_tick(now, region_tree);
         commands.extend(ids.into_iter().filter_map(|id| self.patrol(now, region_tree, id)));
-        self.finish_tick(now, region_tree, prng, commands)
+        let output = self.finish_tick(now, region_tree, prng, commands);
+        while self.balance_next_store(now, region_tree) {}
+        output
     }
 
     /// The first part of a [`tick`](Self::tick). Returns the running operators' commands, and the regions to patrol.
@@ -308,7 +313,7 @@ impl Scheduler {
         self.check(now, region_tree, id, Trigger::Patrol)
     }
 
-    /// The last part of a tick, which adds to the unsent `commands` of the others.
+    /// Runs all schedulers but balance-core. It adds to the unsent `commands` of the earlier parts of the tick.
     pub fn finish_tick(
         &mut self,
         now: Instant,

@@ -162,6 +162,9 @@ async fn tick(leader_state: &LeaderState) -> Option<Duration> {
     let now = executor::now();
     let output = executor::with_rng(|prng| Some(scheduler()?.finish_tick(now, &regions.tree(), prng, Vec::new())))?;
     push_all(leader_state, output.commands, &mut unreachable).await;
+    while scheduler()?.balance_next_store(executor::now(), &regions.tree()) {
+        slice.step().await;
+    }
     Some(output.wait)
 }
 

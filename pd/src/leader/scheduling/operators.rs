@@ -36,7 +36,8 @@ pub(super) async fn push_all(
     steps: impl IntoIterator<Item = ScheduleCommand>,
     unreachable: &mut BTreeSet<u64>,
 ) {
-    for step in steps {
+    // The lease may end between two slices. An unsent step is repeated like a lost one.
+    for step in steps.into_iter().take_while(|_| leader_state.is_serving()) {
         if !unreachable.contains(&step.store) && !push(leader_state, &step).await {
             unreachable.insert(step.store);
         }
