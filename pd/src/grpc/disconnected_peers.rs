@@ -6,8 +6,10 @@
 //!
 //! Only Go clients get such responses. The other Go caller, client-go's region cache, drops down peers anyway.
 
+use super::pd_scans::REGIONS_ON_CORE_MAX;
 use crate::leader::LeaderState;
 use crate::slices::visit_all;
+use executor::PoolDrop;
 use pd_core::schedule::DISCONNECTED_AFTER;
 use proto::metapb::Peer;
 use proto::pdpb::{GetRegionResponse, PeerStats, ScanRegionsResponse};
@@ -18,11 +20,12 @@ use raftstore::membership::has_quorum;
 pub(super) async fn omit_disconnected_peers(
     leader_state: &LeaderState,
     cx: &CallContext,
-    mut response: ScanRegionsResponse,
+    response: ScanRegionsResponse,
 ) -> ScanRegionsResponse {
     if !is_go_client(cx) {
         return response;
     }
+    let mut response = PoolDrop::new(response.regions.len() > REGIONS_ON_CORE_MAX, response);
     visit_all(&mut response.regions, |entry| {
         let leader = entry.leader.unwrap_or_default();
         let is_kept = |peer: &Peer| peer.id == leader.id || is_peer_connected(leader_state, peer);
@@ -35,7 +38,7 @@ pub(super) async fn omit_disconnected_peers(
         }
     })
     .await;
-    response
+    response.into_inner()
 }
 
 /// Removes disconnected peers from a region's pending peers.

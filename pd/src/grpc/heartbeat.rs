@@ -3,7 +3,7 @@
 use crate::leader::LeaderState;
 use crate::leader::regions::handle_region_heartbeat;
 use crate::leader::streams::Binding;
-use crate::slices::Slice;
+use crate::slices::{Slice, run_in};
 use executor::Class;
 use pd_core::region_tree::UpdateError;
 use proto::pdpb::{
@@ -73,7 +73,7 @@ pub(super) async fn serve_region_heartbeats(
         while !batch.is_empty() {
             let leader_state = Rc::clone(leader_state);
             let work = async move { (next_response(&leader_state, &mut batch).await, batch) };
-            let (response, rest) = executor::spawn_local(Class::Scan, work).await;
+            let (response, rest) = run_in(Class::Scan, work).await;
             batch = rest;
             if let Some(response) = response? {
                 responses.send(&response).await?;

@@ -1,6 +1,7 @@
 //! Region scans. One may list all regions, so it works in slices on a snapshot of the tree, taken under the lease.
 
 use crate::leader::LeaderState;
+use crate::leader::regions::lists::{ListQuota, RegionList};
 use crate::slices::{Slice, visit_all};
 use executor::PoolDrop;
 use pd_core::region_tree::{RangesError, Region, RegionTree, ScanRange};
@@ -8,7 +9,6 @@ use proto::pdpb::{
     BatchScanRegionsRequest, BatchScanRegionsResponse, ErrorType, KeyRange, ScanRegionsRequest, ScanRegionsResponse,
 };
 use proto::rpc::Status;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// A response with more regions is encoded and freed on the blocking pool.
@@ -26,9 +26,9 @@ pub(super) async fn scan_regions(
 ) -> Result<ScanRegionsResponse, Status> {
     leader_state.regions.wait_until_covered(&request.start_key).await;
     leader_state.check_serving()?;
-    let (tree, mut found) = (leader_state.regions.tree().clone(), Vec::new());
+    let tree = leader_state.regions.tree().clone();
     let regions = tree.scan(&request.start_key, &request.end_key).take(limit_of(request.limit));
-    visit_all(regions, |region| found.push(Rc::clone(region))).await;
+    let mut found = leader_state.regions.lists().select(regions, |_| true).await?;
     drop(tree);
     let response = ScanRegionsResponse {
         header: leader_state.header(),
@@ -37,7 +37,7 @@ pub(super) async fn scan_regions(
         regions: Vec::with_capacity(found.len()),
     };
     let mut response = PoolDrop::new(found.len() > REGIONS_ON_CORE_MAX, response);
-    visit_all(found, |region| {
+    visit_all(found.take(), |region| {
         response.region_metas.push(region.meta.clone());
         response.leaders.push(region.leader.unwrap_or_default());
         response.regions.push(region.to_list_entry(None));
@@ -54,17 +54,17 @@ pub(super) async fn batch_scan_regions(
     let found = loop {
         leader_state.check_serving()?;
         let tree = leader_state.regions.tree().clone();
-        let found = scan_in_pages(tree, &request).await;
+        let found = scan_in_pages(leader_state.regions.lists(), tree, &request).await?;
         let report = leader_state.regions.lookups().wait_for_hole_report(started);
-        if found != Err(RangesError::Hole) || executor::timeout(RESCAN_INTERVAL, report).await == Ok(false) {
+        if !matches!(found, Err(RangesError::Hole)) || executor::timeout(RESCAN_INTERVAL, report).await == Ok(false) {
             break found;
         }
     };
     Ok(match found {
-        Ok(found) => {
+        Ok(mut found) => {
             let mut regions = PoolDrop::new(found.len() > REGIONS_ON_CORE_MAX, Vec::with_capacity(found.len()));
             let buckets = |region: &Region| leader_state.regions.buckets_of(region, request.need_buckets);
-            visit_all(found, |region| regions.push(region.to_list_entry(buckets(&region)))).await;
+            visit_all(found.take(), |region| regions.push(region.to_list_entry(buckets(&region)))).await;
             BatchScanRegionsResponse { header: leader_state.header(), regions: regions.into_inner() }
         }
         Err(error) => {
@@ -77,16 +77,23 @@ pub(super) async fn batch_scan_regions(
     })
 }
 
-async fn scan_in_pages(tree: RegionTree, request: &BatchScanRegionsRequest) -> Result<Vec<Rc<Region>>, RangesError> {
+async fn scan_in_pages<'a>(
+    quota: &'a ListQuota,
+    tree: RegionTree,
+    request: &BatchScanRegionsRequest,
+) -> Result<Result<RegionList<'a>, RangesError>, Status> {
     let range = |range: &KeyRange| ScanRange { start: range.start_key.clone(), end: range.end_key.clone() };
     let mut ranges = Vec::from_iter(request.ranges.iter().map(range));
-    let (limit, mut found, mut slice) = (limit_of(request.limit), Vec::new(), Slice::start());
+    let (limit, mut found, mut slice) = (limit_of(request.limit), quota.start_list(), Slice::start());
     loop {
         let wanted = PAGE_REGIONS.max(ranges.len()).min(limit - found.len());
-        let page = tree.scan_ranges(&ranges, wanted, request.contain_all_key_range)?;
+        let page = match tree.scan_ranges(&ranges, wanted, request.contain_all_key_range) {
+            Ok(page) => page,
+            Err(error) => return Ok(Err(error)),
+        };
         let next = page.get(wanted - 1).map(|last| last.meta.end_key.clone());
-        found.extend(page);
-        let Some(next) = next.filter(|next| !next.is_empty() && found.len() < limit) else { return Ok(found) };
+        found.extend(page)?;
+        let Some(next) = next.filter(|next| !next.is_empty() && found.len() < limit) else { return Ok(Ok(found)) };
         ranges.retain(|range| range.end.is_empty() || range.end > next);
         if let Some(first) = ranges.first_mut().filter(|first| first.start < next) {
             first.start = next;
@@ -131,7 +138,9 @@ mod tests {
                     ..Default::default()
                 };
                 let expected = tree.scan_ranges(&ranges, request.limit as usize, request.contain_all_key_range);
-                assert!(scan_in_pages(tree, &request).await == expected, "{request:?}");
+                let quota = ListQuota::new(0);
+                let found = scan_in_pages(&quota, tree, &request).await.expect("a short list");
+                assert!(found.map(|mut found| found.take()) == expected, "{request:?}");
             }
         });
     }

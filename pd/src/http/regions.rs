@@ -30,19 +30,20 @@ const TOP_MAX: usize = 10_240;
 const REGION_MAX_MIB: u64 = 384;
 
 pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
-    let regions: Vec<Rc<Region>> = {
+    let lists = leader_state.regions.lists();
+    let mut regions = {
         let region_tree = leader_state.regions.tree().clone();
         match path {
-            [] => select(region_tree.iter(), |_| true).await,
+            [] => lists.select(region_tree.iter(), |_| true).await?,
             ["key"] => {
                 let (start, end) = key_range(query, "key")?;
-                select(region_tree.scan(&start, &end).take(range_limit(query)?), |_| true).await
+                lists.select(region_tree.scan(&start, &end).take(range_limit(query)?), |_| true).await?
             }
             ["store", id] => {
                 let (id, kind) = (parse_id(id)?, query.text("type").unwrap_or("all"));
                 let is_on_store =
                     |region: &Region| peer_on(region, id).is_some_and(|peer| peer_has_type(region, peer, kind));
-                select(region_tree.iter(), is_on_store).await
+                lists.select(region_tree.iter(), is_on_store).await?
             }
             ["keyspace", "id", id] => {
                 let id = u32::try_from(parse_id(id)?).ok().filter(|id| leader_state.peek().keyspace(*id).is_some());
@@ -51,12 +52,12 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
                 // One region can overlap both ranges.
                 let is_new = |region: &&Rc<Region>| std::mem::replace(&mut last, region.meta.id) != region.meta.id;
                 let regions = bounds.iter().flat_map(|[start, end]| region_tree.scan(start, end)).filter(is_new);
-                select(regions.take(range_limit(query)?), |_| true).await
+                lists.select(regions.take(range_limit(query)?), |_| true).await?
             }
             ["sibling", id] => {
                 let region = region_tree.by_id(parse_id(id)?).ok_or_else(|| Failure::new(404, "region not found"))?;
                 let before = region_tree.before_key(&region.meta.start_key);
-                before.into_iter().chain(region_tree.after(region)).cloned().collect()
+                lists.select(before.into_iter().chain(region_tree.after(region)), |_| true).await?
             }
             ["check", "hist-size"] => return histogram(&region_tree, query, Region::size_mib, 1).await,
             ["check", "hist-keys"] => {
@@ -64,15 +65,18 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
             }
             ["check", name] => {
                 let check = check(name).ok_or_else(Failure::not_found)?;
-                select(region_tree.iter(), |region| check(&leader_state.scheduler(), region)).await
+                lists.select(region_tree.iter(), |region| check(&leader_state.scheduler(), region)).await?
             }
             ["count"] => return ok(json!({ "count": region_tree.len(), "regions": null })),
             ["range-holes"] => return holes(&region_tree).await,
-            [by] => top(&region_tree, rank(by).ok_or_else(Failure::not_found)?, limit(query)?).await,
+            [by] => {
+                let ranked = top(&region_tree, rank(by).ok_or_else(Failure::not_found)?, limit(query)?).await;
+                lists.select(ranked.iter(), |_| true).await?
+            }
             _ => return Err(Failure::not_found()),
         }
     };
-    Ok(HttpResponse::json(200, list_body(regions).await))
+    Ok(HttpResponse::json(200, list_body(regions.take()).await))
 }
 
 async fn list_body(regions: Vec<Rc<Region>>) -> String {
@@ -92,15 +96,6 @@ async fn list_body(regions: Vec<Rc<Region>>) -> String {
     }
     pieces.push(piece);
     executor::blocking(executor::Class::Background, move || pieces.concat()).await
-}
-
-async fn select<'a>(
-    regions: impl Iterator<Item = &'a Rc<Region>>,
-    is_wanted: impl Fn(&Region) -> bool,
-) -> Vec<Rc<Region>> {
-    let mut selected = Vec::new();
-    visit_all(regions, |region| selected.extend(is_wanted(region).then(|| Rc::clone(region)))).await;
-    selected
 }
 
 /// Returns the range from the parameter `start` to the parameter `end_key`.

@@ -37,7 +37,8 @@ pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
 }
 
 enum CallKind {
-    Unary(Class),
+    Unary,
+    Scan,
     Stream,
 }
 
@@ -59,7 +60,8 @@ impl Dispatcher {
             let work = start(&**service);
             match kind {
                 CallKind::Stream => until_term_ends(&term.leader_state, work).await,
-                CallKind::Unary(class) => term.requests.run(class, work).await,
+                CallKind::Scan => term.requests.read(Class::Scan, work).await,
+                CallKind::Unary => term.requests.run(work).await,
             }
         })
     }
@@ -134,8 +136,8 @@ impl Service for Dispatcher {
             return response;
         }
         let method = method.to_owned();
-        let class = if method.ends_with("ScanRegions") { Class::Scan } else { Class::Foreground };
-        self.serve(CallKind::Unary(class), move |service| service.unary(&method, cx, request))
+        let kind = if method.ends_with("ScanRegions") { CallKind::Scan } else { CallKind::Unary };
+        self.serve(kind, move |service| service.unary(&method, cx, request))
     }
 
     fn stream(

@@ -117,10 +117,15 @@ pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -
         ("GET", ["version"]) => json_of(&json!({ "etcdserver": "3.5.0", "etcdcluster": "3.5.0" })),
         _ => match member.serving_term() {
             Some(term) => {
-                let class = if request.method == "GET" { Class::Background } else { Class::Foreground };
+                let is_read = request.method == "GET";
                 let (leader_state, request) = (Rc::clone(&term.leader_state), request.clone());
                 let work = Box::pin(async move { Ok(http::handle(leader_state, &request).await) });
-                term.requests.run(class, work).await.unwrap_or_else(|status| error(503, &status.message))
+                let response = if is_read {
+                    term.requests.read(Class::Background, work).await
+                } else {
+                    term.requests.run(work).await
+                };
+                response.unwrap_or_else(|status| error(503, &status.message))
             }
             None => no_leader(),
         },

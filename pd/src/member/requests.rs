@@ -1,10 +1,11 @@
-//! Runs the leader's requests to their end, even if their clients leave.
+//! Runs the leader's requests. Those that may change the state run to their end, even if their clients leave.
 //!
 //! A handler changes the state, waits for the commit, and then updates what the leader derives from that state: the
 //! region tree, the scheduler, the id watermark. The commit happens with or without the client, and so must the rest.
 
 use super::dispatch::until_term_ends;
 use crate::leader::LeaderState;
+use crate::slices::run_in;
 use executor::Class;
 use futures_util::FutureExt as _;
 use proto::rpc::{LocalFuture, Status};
@@ -32,13 +33,22 @@ impl Requests {
         Rc::strong_count(&self.running).saturating_sub(Rc::strong_count(&self.waiting))
     }
 
-    /// Runs `work` until it or the term ends. Dropping the future does not stop it. It continues in `class` after its
-    /// first wait or yield.
-    pub(super) async fn run<T: 'static>(
+    /// Runs `work` that may stop at any wait, until it or the term ends, or the future is dropped. It continues in
+    /// `class` after its first wait or yield.
+    pub(super) async fn read<T: 'static>(
         &self,
         class: Class,
         mut work: LocalFuture<Result<T, Status>>,
     ) -> Result<T, Status> {
+        if let Some(result) = (&mut work).now_or_never() {
+            return result;
+        }
+        let leader_state = Rc::clone(&self.leader_state);
+        run_in(class, async move { until_term_ends(&leader_state, work).await }).await
+    }
+
+    /// Runs `work` until it or the term ends. Dropping the future does not stop it.
+    pub(super) async fn run<T: 'static>(&self, mut work: LocalFuture<Result<T, Status>>) -> Result<T, Status> {
         if self.abandoned() >= ABANDONED_MAX {
             return Err(Status::resource_exhausted("PD has too many unfinished requests; retry later"));
         }
@@ -52,6 +62,6 @@ impl Requests {
             let _running = running;
             until_term_ends(&leader_state, work).await
         };
-        executor::spawn_local(class, finish).await
+        executor::spawn_local(Class::Foreground, finish).await
     }
 }

@@ -2,6 +2,7 @@
 //! timestamps, the waiting lookups and the scheduler all learn of a change.
 
 pub(crate) mod health;
+pub(crate) mod lists;
 pub(super) mod pending_lookup;
 pub(crate) mod resolved_ts;
 
@@ -11,6 +12,7 @@ use super::scheduling::operators::step_for;
 use super::scheduling::regions_split;
 use crate::metrics::add;
 use health::RegionHealth;
+use lists::ListQuota;
 use pd_core::region_tree::{Region, RegionTree, UpdateError};
 use pd_core::state::State;
 use pd_core::unsafe_recovery::{Task, has_quorum};
@@ -27,6 +29,7 @@ pub(crate) struct Regions {
     health: Cell<Option<RegionHealth>>,
     resolved_ts: RefCell<ResolvedTsTracker>,
     lookups: PendingLookups,
+    lists: ListQuota,
 }
 
 impl Regions {
@@ -35,7 +38,8 @@ impl Regions {
         let mut tree = state.take_region_tree();
         tree.set_limit(limit);
         let resolved_ts = RefCell::new(ResolvedTsTracker::resume(state.min_resolved_ts()));
-        Regions { tree: RefCell::new(tree), health: Cell::new(None), resolved_ts, lookups: PendingLookups::new() }
+        let (lookups, lists) = (PendingLookups::new(), ListQuota::new(limit));
+        Regions { tree: RefCell::new(tree), health: Cell::new(None), resolved_ts, lookups, lists }
     }
 
     pub(crate) fn tree(&self) -> Ref<'_, RegionTree> {
@@ -44,6 +48,10 @@ impl Regions {
 
     pub(crate) fn lookups(&self) -> &PendingLookups {
         &self.lookups
+    }
+
+    pub(crate) fn lists(&self) -> &ListQuota {
+        &self.lists
     }
 
     /// Returns the result of the last count; `None` before the first of this term.
@@ -72,9 +80,11 @@ impl Regions {
         while self.tree().by_key(key).is_none() && self.lookups.wait_for_hole_report(started).await {}
     }
 
-    /// Returns a region's buckets if they are requested and known.
+    /// Returns a region's buckets if they are requested and known. `region` may be from a snapshot of the tree.
     pub(crate) fn buckets_of(&self, region: &Region, wanted: bool) -> Option<metapb::Buckets> {
-        self.tree().buckets(region.meta.id).filter(|_| wanted).map(|buckets| (**buckets).clone())
+        let (tree, id) = (self.tree(), region.meta.id);
+        let has_same_range = || tree.by_id(id).is_some_and(|current| current.version() == region.version());
+        tree.buckets(id).filter(|_| wanted && has_same_range()).map(|buckets| (**buckets).clone())
     }
 }
 

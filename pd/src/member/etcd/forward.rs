@@ -98,9 +98,7 @@ impl Call {
             return Ok(rpc::encode(&renew_lease(&term.leader_state, rpc::decode(self.request.clone())?).await?));
         }
         let service = term.service(self.service).ok_or_else(|| Status::no_method(self.service, &self.method))?;
-        term.requests
-            .run(executor::Class::Foreground, service.unary(&self.method, self.cx.clone(), self.request.clone()))
-            .await
+        term.requests.run(service.unary(&self.method, self.cx.clone(), self.request.clone())).await
     }
 
     /// Sends the request to another member, and gives up soon after that member has ceased to be the leader.
