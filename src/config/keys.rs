@@ -357,9 +357,9 @@ keys! {
     /// 50 ms. With 0, the node sets a limit only while its writes queue at the disk.
     #[key("basalt.log-writes-per-second", "integer")]
     log_writes_per_second: u64 = 0,
-    /// Disk bandwidth per node for all background work, flushes and compactions included; at least 1 MiB, or 0 for no
-    /// fixed limit. The node lowers it while its Raft logs are slow. Flushes may exceed it while other work waits
-    /// for one.
+    /// Disk bandwidth per node for background work, with flushes and compactions but not imports; at least 1 MiB,
+    /// or 0 for no fixed limit. The node lowers it while its Raft logs are slow. Flushes may exceed it while other work
+    /// waits for one.
     #[key("basalt.background-io-max-bytes-per-sec", "size")]
     background_bytes_per_second: u64 = 0,
     /// Read rate per node of the background verification of SST checksums. 0 disables it. Default: what a pass
