@@ -51,6 +51,30 @@ def term(bed, region):
         return json.load(response)["term"]
 
 
+def settled_terms(bed, regions):
+    """Returns the sum of the terms once it is steady. A peer takes its leadership back after it has changed cores."""
+    before = None
+    for _ in range(20):
+        terms = sum(term(bed, region) for region in regions)
+        if terms == before:
+            return terms
+        before = terms
+        time.sleep(5)
+    sys.exit("the leaders keep changing without load")
+
+
+def longest_sync(path, until):
+    """Probes the disk below the loop devices. Its pauses stall all nodes, whatever their budgets."""
+    longest = 0
+    with path.open("wb", buffering=0) as file:
+        while (started := time.monotonic()) < until:
+            file.write(bytes(4096))
+            os.fsync(file.fileno())
+            longest = max(longest, time.monotonic() - started)
+            time.sleep(0.05)
+    return longest
+
+
 def run(stack, root, rate=50, minutes=3):
     if not os.access(RULES, os.W_OK):
         sys.exit(f"cannot limit a disk: {RULES} is not writable")
@@ -69,9 +93,10 @@ def run(stack, root, rate=50, minutes=3):
         device = f"{os.major(disk.stat().st_dev)}:{os.minor(disk.stat().st_dev)}"
         RULES.write_text(f"{device} {rate * 10**6}")
         stack.callback(RULES.write_text, f"{device} 0")
-    terms = sum(term(bed, region) for region in regions)
+    terms = settled_terms(bed, regions)
     stalls, until = total(bed, "shard_log_stalls_total"), time.monotonic() + 60 * minutes
-    with ThreadPoolExecutor(SHARDS) as pool:
+    with ThreadPoolExecutor(SHARDS + 1) as pool:
+        probe = pool.submit(longest_sync, root / "probe", until)
         writers = [pool.submit(write, bed, prefix, until) for prefix in prefixes]
         while time.monotonic() < until:
             time.sleep(10)
@@ -82,3 +107,4 @@ def run(stack, root, rate=50, minutes=3):
     print(f"{len(latencies) * 0.064 / 60 / minutes:.1f} MB/s of puts; p50 {median}, p99 {p99}, longest {longest} ms")
     print(f"{total(bed, 'shard_log_stalls_total') - stalls} log stalls")
     print(f"{sum(term(bed, region) for region in regions) - terms} elections or leader transfers")
+    print(f"longest sync of the underlying disk: {1000 * probe.result():.0f} ms")
