@@ -1,9 +1,9 @@
 //! The disk bandwidth that all background work of a node shares.
 //!
 //! There is no limit while the Raft logs are fast. After a window in which most log writes were slow, the limit is cut to
-//! a part of what background work has used. It grows again with each other window, and finally lapses. The further
-//! flushes and compactions are behind, the slower a log write may be. The same holds for a disk that stays slow at the
-//! lowest limit, since background work is then not the cause.
+//! a part of what background work has used. It grows again with each other window in which it is used, and finally
+//! lapses. The further flushes and compactions are behind, the slower a log write may be. The same holds for a disk that
+//! stays slow at the lowest limit, since background work is then not the cause.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -20,10 +20,11 @@ const NANOS_PER_BYTE: u64 = 10;
 /// Bytes per second that background work always gets, because the logs may be slow for another reason.
 const RATE_MIN: u64 = 8 << 20;
 const CUT_PERCENT: u64 = 70;
-/// The limit grows by 1/N per window.
+/// The limit grows by 1/N per window in which a quarter of it is used. If it grew between two bursts of compactions,
+/// the second would fill the disk's queue before a window ends.
 const GROWTH: u64 = 16;
-/// Windows without a cut after which the limit lapses. It has grown 400-fold by then.
-const LAPSE_WINDOWS: u32 = 100;
+/// Windows without a cut after which the limit lapses: five minutes.
+const LAPSE_WINDOWS: u32 = 1500;
 /// What each slow window at the lowest limit adds to the tolerance, and each window of fast writes takes off.
 const TOLERANCE_STEP_PERCENT: u32 = 2;
 /// How long a report of compaction debt counts.
@@ -31,6 +32,8 @@ const DEBT_LIFETIME: Duration = Duration::from_secs(3);
 
 /// Slow writes in consecutive slow windows before a limit is set. Fewer may be one pause of the disk.
 const SLOW_WRITES_MIN: u64 = 4;
+/// For this many windows after a cut, any slow window cuts again.
+const WARY_WINDOWS: u32 = 100;
 /// Jobs take turns in pieces of this size, which is that of RocksDB's writes.
 const PIECE_BYTES: u64 = 128 << 10;
 
@@ -187,12 +190,13 @@ impl State {
         }
         if 2 * window.slow_writes <= window.writes || used <= RATE_MIN / 2 {
             self.slow_writes = 0;
+            let grow = |rate: u64| if used >= rate / 4 { rate + rate / GROWTH } else { rate };
             for _ in 0..(length.div_duration_f64(WINDOW) as u32).min(LAPSE_WINDOWS) {
                 self.calm_windows = self.calm_windows.saturating_add(1);
-                self.automatic =
-                    self.automatic.filter(|_| self.calm_windows < LAPSE_WINDOWS).map(|rate| rate + rate / GROWTH);
+                self.automatic = self.automatic.filter(|_| self.calm_windows < LAPSE_WINDOWS).map(grow);
             }
-        } else if self.automatic.is_some() || self.slow_writes >= SLOW_WRITES_MIN {
+        } else if (self.automatic.is_some() && self.calm_windows < WARY_WINDOWS) || self.slow_writes >= SLOW_WRITES_MIN
+        {
             let rate = used.min(self.automatic.unwrap_or(used)) / 100 * CUT_PERCENT;
             if rate <= RATE_MIN {
                 self.tolerance_percent = (self.tolerance_percent + TOLERANCE_STEP_PERCENT).min(100);
@@ -259,8 +263,12 @@ mod tests {
             assert_eq!(budget.limit().is_some(), now >= at(400));
         }
         assert_eq!(budget.limit(), Some(RATE_MIN));
-        [5000, 25_000].into_iter().for_each(|millis| budget.report(at(millis), &LogDelays::default(), 0));
-        assert_eq!((budget.limit(), budget.take(at(25_000), 1)), (None, Duration::ZERO));
+        budget.report(at(5000), &LogDelays::default(), 0);
+        for (millis, limit) in [(25_000, Some(RATE_MIN)), (305_000, None)] {
+            budget.report(at(millis), &LogDelays::default(), 0);
+            assert_eq!(budget.limit(), limit, "an unused limit stays until it lapses");
+        }
+        assert_eq!(budget.take(at(305_000), 1), Duration::ZERO);
     }
 
     #[test]
@@ -286,8 +294,19 @@ mod tests {
             }
             budget.limit()
         };
-        assert_eq!(limit_after(0..30_000, 40), None);
-        assert_eq!(limit_after(30_000..33_000, 1), None);
-        assert_eq!(limit_after(33_000..34_000, 40), Some(RATE_MIN));
+        assert!(limit_after(0..30_000, 40) >= Some(80 << 20), "four times the demand");
+        assert_eq!(limit_after(30_000..330_000, 40), None);
+        assert_eq!(limit_after(330_000..333_000, 1), None);
+        assert_eq!(limit_after(333_000..334_000, 40), Some(RATE_MIN));
+    }
+
+    #[test]
+    fn one_pause_long_after_a_cut_changes_nothing() {
+        let (budget, mut delays) = (DiskBudget::default(), LogDelays::default());
+        budget.lock().automatic = Some(100 << 20);
+        budget.take(at(30_000), 2 << 20);
+        delays.record(Duration::from_secs(1), 0);
+        budget.report(at(30_200), &delays, 0);
+        assert_eq!(budget.limit(), Some(100 << 20));
     }
 }

@@ -111,8 +111,9 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     db.set_max_background_jobs(options.background_jobs);
     // A long compaction may use two threads.
     db.set_max_subcompactions(2);
-    // Incremental writeback keeps the Raft log's syncs on the same disk from waiting behind a whole SST.
-    db.set_bytes_per_sync(1 << 20);
+    // Incremental writeback keeps the Raft log's syncs on the same disk from waiting behind a whole SST. They
+    // wait behind this much of each file that is being written.
+    db.set_bytes_per_sync(256 << 10);
     // A compaction cannot yield inside a system call, so keep its calls short (the defaults are 1 and 2 MiB).
     db.set_writable_file_max_buffer_size(128 << 10);
     db.set_compaction_readahead_size(128 << 10);
