@@ -3,7 +3,8 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 9] = [
+const SOURCES: [&str; 10] = [
+    "src/rocks/file_checksum.cc",
     "src/rocks/file_system.cc",
     "src/rocks/full_disk.cc",
     "src/rocks/link.cc",

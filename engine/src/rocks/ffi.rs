@@ -55,16 +55,6 @@ pub(super) fn survive_corrupt_compactions(options: &mut Options, reports: &Arc<C
     }
 }
 
-/// Makes RocksDB record the CRC-32C of each new SST in its manifest.
-pub(super) fn record_file_checksums(options: &mut Options) {
-    // SAFETY: `options` is alive and borrowed exclusively. It keeps its own reference to the factory.
-    unsafe {
-        let factory = sys::rocksdb_file_checksum_gen_crc32c_factory_create();
-        sys::rocksdb_options_set_file_checksum_gen_factory(options.as_raw_ptr(), factory);
-        sys::rocksdb_file_checksum_gen_factory_destroy(factory);
-    }
-}
-
 /// Returns the recorded checksums of the live SSTs, by file number.
 pub(super) fn file_checksums(db: &DB) -> Result<BTreeMap<u64, u32>, EngineError> {
     let mut error = std::ptr::null_mut();

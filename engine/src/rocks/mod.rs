@@ -7,6 +7,7 @@ mod admission;
 mod call_counts;
 mod external;
 mod ffi;
+mod file_checksum;
 mod file_system;
 mod full_disk;
 mod link;

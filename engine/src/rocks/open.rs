@@ -41,7 +41,7 @@ impl Opener {
             let mut db_options = options::db_options(&self.options)?;
             db_options.set_paranoid_checks(is_strict);
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
-            ffi::record_file_checksums(&mut db_options);
+            super::file_checksum::install(&mut db_options);
             file_system::install(&mut db_options);
             let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc, &lookup, &self.bounds)?;
             executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))

@@ -76,7 +76,7 @@ impl RocksEngine {
 
 /// # Safety
 /// `bytes` has `len` bytes while the slice exists. It may be null if `len` is 0.
-unsafe fn slice<'a>(bytes: *const u8, len: usize) -> &'a [u8] {
+pub(super) unsafe fn slice<'a>(bytes: *const u8, len: usize) -> &'a [u8] {
     // SAFETY: guaranteed by the caller.
     if len == 0 { &[] } else { unsafe { std::slice::from_raw_parts(bytes, len) } }
 }
