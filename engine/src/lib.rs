@@ -48,7 +48,7 @@ pub use horizons::{HorizonRecord, Horizons};
 pub use iter::EngineIter;
 pub use properties::{TableProperties, entry_bytes, is_sampled};
 pub use safe_points::SafePoints;
-pub use snapshot::EngineSnapshot;
+pub use snapshot::{EngineSnapshot, SharedSnapshot};
 pub use sort::sort_batch;
 pub use sst::{CorruptionReports, ScrubCursor, SstFile};
 pub use sst_builder::SstBuilder;

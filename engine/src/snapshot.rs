@@ -55,8 +55,8 @@ impl EngineSnapshot {
         }
     }
 
-    /// Creates an iterator over the MVCC versions of `key` in the write CF. It may only step forwards and seek to
-    /// versions of `key`. In return, prefix filters let it skip SSTs that do not contain the key.
+    /// Creates an iterator over the MVCC versions of `key` in the write CF. It must start with `first` or a seek, and
+    /// may only step forwards and seek to versions of `key`. In return, prefix filters let it skip SSTs without the key.
     pub fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> EngineIter {
         match self {
             EngineSnapshot::Rocks(snapshot) => EngineIter::Rocks(snapshot.versions(key, tier, fill_cache)),
@@ -64,6 +64,33 @@ impl EngineSnapshot {
                 let (lower, upper) = versions_range(key);
                 self.iter(Cf::Write, &lower, &upper, tier, fill_cache)
             }
+        }
+    }
+}
+
+/// A snapshot whose cache-tier reads of [versions](EngineSnapshot::versions) reuse one iterator while this value exists.
+/// That iterator pins memtables and SSTs, so drop the value soon. Clones of the snapshot may outlive it.
+pub struct SharedSnapshot(EngineSnapshot);
+
+impl SharedSnapshot {
+    /// Starts the reuse.
+    pub fn new(snapshot: EngineSnapshot) -> SharedSnapshot {
+        if let EngineSnapshot::Rocks(snapshot) = &snapshot {
+            snapshot.set_reuses_iterator(true);
+        }
+        SharedSnapshot(snapshot)
+    }
+
+    /// Returns the snapshot.
+    pub fn snapshot(&self) -> &EngineSnapshot {
+        &self.0
+    }
+}
+
+impl Drop for SharedSnapshot {
+    fn drop(&mut self) {
+        if let EngineSnapshot::Rocks(snapshot) = &self.0 {
+            snapshot.set_reuses_iterator(false);
         }
     }
 }

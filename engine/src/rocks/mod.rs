@@ -21,10 +21,12 @@ mod partitioner;
 mod properties;
 mod rate_limiter;
 mod repair;
+mod spare;
 mod sst_handle;
 mod sst_reader;
 mod sst_stream;
 mod throttle;
+mod versions_range;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -190,10 +192,13 @@ impl RocksEngine {
         self.shared.instance_use.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Core writes are rejected while the returned guard exists.
+    /// Core writes are rejected while the returned guard exists. Earlier iterators are not reused after it.
     fn start_blocking_call(&self) -> impl Drop {
         self.shared.blocking_calls.fetch_add(1, Ordering::Acquire);
-        scopeguard::guard((), |()| _ = self.shared.blocking_calls.fetch_sub(1, Ordering::Release))
+        scopeguard::guard((), |()| {
+            self.handle().sst_generation.fetch_add(1, Ordering::Release);
+            self.shared.blocking_calls.fetch_sub(1, Ordering::Release);
+        })
     }
 
     fn check_open(&self) -> Result<(), EngineError> {

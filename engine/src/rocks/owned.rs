@@ -4,6 +4,7 @@
 //! they can be held across an await or sent to the blocking pool. Safety invariant: anything derived from
 //! [`extend_lifetime`] lives in a struct that drops it before the `Arc`. Rust drops fields in declaration order.
 
+use std::mem::ManuallyDrop;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -17,6 +18,8 @@ use super::file_system::charge_value;
 use super::lookup::{Lookup, LookupGuard};
 use super::open::Opener;
 use super::repair::is_unreadable_sst;
+use super::spare::Spare;
+use super::versions_range::VersionsRange;
 use crate::{CorruptionReports, Entry, GetResult, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
@@ -33,6 +36,10 @@ pub(super) struct Handle {
     admission: Admission,
     corruption: Arc<CorruptionReports>,
     slow_scans: AtomicU64,
+    /// Rises after each call that may add or remove SSTs without a new sequence number. Older iterators miss that.
+    pub(super) sst_generation: AtomicU64,
+    /// Reads of the write CF that needed no new iterator.
+    pub(super) reused_iterators: AtomicU64,
     _lookup: LookupGuard,
     db: Arc<DB>,
 }
@@ -52,6 +59,8 @@ impl Handle {
             admission: Admission::new(opener.cache.clone()),
             corruption: opener.corruption.clone(),
             slow_scans: AtomicU64::new(0),
+            sst_generation: AtomicU64::new(0),
+            reused_iterators: AtomicU64::new(0),
             _lookup: lookup.connect(&db),
             db,
         }))
@@ -193,6 +202,7 @@ pub struct RocksSnapshot {
 }
 
 struct OpenSnapshot {
+    spare_versions: Spare<(DBRawIterator<'static>, Reusable)>,
     reads: GetOptions,
     snapshot: Snapshot<'static>,
     handle: Arc<Handle>,
@@ -202,6 +212,7 @@ impl RocksSnapshot {
     pub(super) fn new(handle: Arc<Handle>) -> RocksSnapshot {
         RocksSnapshot {
             inner: Arc::new(OpenSnapshot {
+                spare_versions: Spare::default(),
                 reads: GetOptions::default(),
                 snapshot: extend_lifetime(&handle.db).snapshot(),
                 handle,
@@ -216,7 +227,30 @@ impl RocksSnapshot {
         count(|calls| &calls.iterators_total, 1);
         let handle = &self.inner.handle;
         let iter = extend_lifetime(&handle.db).raw_iterator_cf_opt(handle.cfs[cf.index()], options);
-        RocksIter { iter, snapshot: self.clone() }
+        RocksIter { iter: ManuallyDrop::new(iter), reusable: None, snapshot: self.clone() }
+    }
+
+    /// Returns a cache-tier iterator over the versions of `key`, or `None` if the snapshot reuses no iterator.
+    fn reusable_versions(&self, key: &[u8]) -> Option<RocksIter> {
+        let (handle, spare) = (&self.inner.handle, self.inner.spare_versions.take_if_open()?);
+        let sst_generation = handle.sst_generation.load(Ordering::Acquire);
+        if let Some((iter, mut reusable)) = spare
+            && reusable.sst_generation == sst_generation
+            // SAFETY: `iter` owns the options, and nothing else has it.
+            && unsafe { reusable.range.move_to(key) }
+        {
+            handle.reused_iterators.fetch_add(1, Ordering::Relaxed);
+            return Some(RocksIter { iter: ManuallyDrop::new(iter), reusable: Some(reusable), snapshot: self.clone() });
+        }
+        let mut options = self.read_options(Tier::Cache, true);
+        let range = VersionsRange::install(&mut options, key);
+        let mut iter = self.iter_with(Cf::Write, options, Tier::Cache);
+        iter.reusable = Some(Reusable { sst_generation, range });
+        Some(iter)
+    }
+
+    pub(crate) fn set_reuses_iterator(&self, reuses: bool) {
+        self.inner.spare_versions.set_open(reuses);
     }
 
     fn read_options(&self, tier: Tier, fill_cache: bool) -> ReadOptions {
@@ -264,6 +298,12 @@ impl RocksSnapshot {
     }
 
     pub(crate) fn versions(&self, key: &[u8], tier: Tier, fill_cache: bool) -> RocksIter {
+        if tier == Tier::Cache
+            && fill_cache
+            && let Some(iter) = self.reusable_versions(key)
+        {
+            return iter;
+        }
         let mut options = self.read_options(tier, fill_cache);
         let (lower, upper) = versions_range(key);
         options.set_iterate_lower_bound(lower);
@@ -274,8 +314,27 @@ impl RocksSnapshot {
 
 /// An iterator over a [`RocksSnapshot`].
 pub struct RocksIter {
-    iter: DBRawIterator<'static>,
+    iter: ManuallyDrop<DBRawIterator<'static>>,
+    reusable: Option<Reusable>,
     snapshot: RocksSnapshot,
+}
+
+/// The state of an iterator that returns to its snapshot after use.
+struct Reusable {
+    /// [`Handle::sst_generation`] before the iterator was created.
+    sst_generation: u64,
+    range: VersionsRange,
+}
+
+impl Drop for RocksIter {
+    fn drop(&mut self) {
+        // SAFETY: the field is not used again.
+        let iter = unsafe { ManuallyDrop::take(&mut self.iter) };
+        // A seek does not clear all errors, such as that of an index which was not cached.
+        if let Some(reusable) = self.reusable.take().filter(|_| iter.status().is_ok()) {
+            self.snapshot.inner.spare_versions.put((iter, reusable));
+        }
+    }
 }
 
 impl RocksIter {
@@ -293,7 +352,10 @@ impl RocksIter {
 impl RocksIter {
     pub(crate) fn first(&mut self) -> Result<Option<Entry<'_>>, ReadError> {
         count(|calls| &calls.seeks_total, 1);
-        self.iter.seek_to_first();
+        match &self.reusable {
+            Some(reusable) => self.iter.seek(reusable.range.first()),
+            None => self.iter.seek_to_first(),
+        }
         self.current()
     }
 

@@ -7,5 +7,6 @@ mod memtable;
 mod page_cache;
 mod properties;
 mod rocks;
+mod shared_snapshot;
 mod sim;
 mod sst_stream;

@@ -12,22 +12,22 @@ use engine::{
 use mvcc::Cf;
 use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 
-fn open_with(dir: &Path, options: &RocksOptions) -> Result<Engine, EngineError> {
+pub(crate) fn open_with(dir: &Path, options: &RocksOptions) -> Result<Engine, EngineError> {
     RocksEngine::open(&dir.join("db"), &BlockCache::new(8 << 20), options).map(Engine::Rocks)
 }
 
 /// Opens an engine whose cache tier shows what is in the block cache.
-fn open(dir: &Path) -> Engine {
+pub(crate) fn open(dir: &Path) -> Engine {
     open_with(dir, &RocksOptions { reads_page_cache: false, ..RocksOptions::default() }).expect("the database opens")
 }
 
-fn put(engine: &Engine, cf: Cf, key: &[u8], value: &[u8]) {
+pub(crate) fn put(engine: &Engine, cf: Cf, key: &[u8], value: &[u8]) {
     let mut batch = engine.batch();
     batch.put(cf, key, value);
     engine.write(batch, WriteMode::Core).expect("written");
 }
 
-fn get(engine: &Engine, cf: Cf, key: &[u8]) -> Option<Bytes> {
+pub(crate) fn get(engine: &Engine, cf: Cf, key: &[u8]) -> Option<Bytes> {
     engine.get(cf, key, Tier::Disk).expect("readable")
 }
 
@@ -38,7 +38,7 @@ fn write_sst(engine: &Engine, path: PathBuf, keys: &[&[u8]]) -> PathBuf {
     path
 }
 
-fn numbered(number: u32) -> Vec<u8> {
+pub(crate) fn numbered(number: u32) -> Vec<u8> {
     format!("z{number:08}").into_bytes()
 }
 

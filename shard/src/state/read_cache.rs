@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use base::ShardId;
 use bytes::Bytes;
-use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, WriteError, WriteMode};
+use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, SharedSnapshot, WriteError, WriteMode};
 use mvcc::txn::TimeStamp;
 use proto::metapb;
 
@@ -40,7 +40,7 @@ pub struct RegionRead {
 /// The state that a shard's reads share: the row cache and the last engine snapshot.
 pub(crate) struct ReadCache {
     rows: RefCell<RowCache>,
-    snapshot: RefCell<Option<EngineSnapshot>>,
+    snapshot: RefCell<Option<SharedSnapshot>>,
 }
 
 impl ReadCache {
@@ -50,12 +50,12 @@ impl ReadCache {
     }
 
     /// Returns a current engine snapshot. Reads with no write between them share one, because each new snapshot takes
-    /// RocksDB's mutex twice and allocates read options.
+    /// RocksDB's mutex twice, and needs its own read options and iterator.
     pub(crate) fn snapshot(&self, engine: &Engine) -> EngineSnapshot {
         let mut cached = self.snapshot.borrow_mut();
-        match &*cached {
+        match cached.as_ref().map(SharedSnapshot::snapshot) {
             Some(snapshot) if snapshot.sequence() == engine.last_sequence() => snapshot.clone(),
-            _ => cached.insert(engine.snapshot()).clone(),
+            _ => cached.insert(SharedSnapshot::new(engine.snapshot())).snapshot().clone(),
         }
     }
 
