@@ -270,6 +270,17 @@ impl Engine {
         dispatch!(self, engine => engine.corruption())
     }
 
+    /// Lists the SSTs of `cf` whose compression may change. Blocks.
+    pub fn sst_usage(&self, cf: Cf) -> Vec<crate::SstUsage> {
+        dispatch!(self, engine => engine.sst_usage(cf))
+    }
+
+    /// Rewrites an SST with zstd, or with LZ4 if it has zstd. This is a compaction, so the filters apply. Returns false
+    /// if another compaction has taken the file. Blocks for a long time.
+    pub fn recompress(&self, sst: &crate::SstUsage) -> Result<bool, EngineError> {
+        dispatch!(self, engine => engine.recompress(sst))
+    }
+
     /// Lists the live SSTs. Blocks.
     pub fn sst_files(&self) -> Result<Vec<SstFile>, EngineError> {
         dispatch!(self, engine => engine.sst_files())

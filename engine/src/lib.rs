@@ -50,7 +50,7 @@ pub use properties::{TableProperties, entry_bytes, is_sampled};
 pub use safe_points::SafePoints;
 pub use snapshot::{EngineSnapshot, SharedSnapshot};
 pub use sort::sort_batch;
-pub use sst::{CorruptionReports, ScrubCursor, SstFile};
+pub use sst::{CorruptionReports, ScrubCursor, SstFile, SstUsage};
 pub use sst_builder::SstBuilder;
 pub use ttl::{RawFormat, TtlDecision, TtlFilter};
 pub use view::{RegionCursor, RegionView};

@@ -1,4 +1,4 @@
-//! SST metadata and corruption reports, for scrubbing and repair.
+//! SST metadata and corruption reports, for scrubbing, repair and recompression.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +29,19 @@ impl SstFile {
         let (lower, upper) = super::data_range(start, end);
         self.cf != Cf::Raft && self.first < upper && lower <= self.last
     }
+}
+
+/// How much a live SST is read, and how it is compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "most field names say it all")]
+pub struct SstUsage {
+    pub cf: Cf,
+    pub number: u64,
+    pub level: i32,
+    pub bytes: u64,
+    /// Gets and seeks, from a sample of one in 1,024. Below level 0, 64 steps count as one. The count may restart.
+    pub reads: u64,
+    pub is_zstd: bool,
 }
 
 /// The progress of one file's verification.

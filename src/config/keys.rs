@@ -306,6 +306,10 @@ keys! {
     /// Compression of the last level: `lz4`, or `zstd` for smaller files and more CPU per cache miss.
     #[key("basalt.bottommost-compression", "choice")]
     bottommost_compression: SstCompression = SstCompression::Lz4,
+    /// An SST that is hardly read for this long is rewritten with zstd, in any level; at least 1 s, or 0 for never. It
+    /// gets LZ4 once it is read often, unless `basalt.bottommost-compression` is `zstd`.
+    #[key("basalt.cold-compression-after", "duration")]
+    cold_after: Duration = MaintenanceConfig::default().cold_after,
     /// Raft log that a restart may have to replay, per shard; from four log segments (64 MiB unless
     /// `basalt.log-segment-size` is set) to 1024 TiB. A shard flushes at half of it. Default: 256 MiB, less with a
     /// small memory budget.

@@ -349,6 +349,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             check_interval: config.compact_check_interval,
             ttl_interval: config.ttl_check_interval,
             scrub_interval: config.scrub_interval,
+            cold_after: config.cold_after,
             flow_control: config.flow_control,
             l0_files_threshold: config.l0_files_threshold,
             // Rounded up: 0 would turn the scrub off.

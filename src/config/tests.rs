@@ -240,6 +240,7 @@ fn values_out_of_range_are_rejected_by_name() {
         ("basalt.compare-interval", "'999ms'"),
         ("basalt.compare-max-bytes-per-sec", "0"),
         ("basalt.scrub-interval", "'999ms'"),
+        ("basalt.cold-compression-after", "'999ms'"),
         ("storage.flow-control.l0-files-threshold", "4"),
         ("storage.flow-control.hard-pending-compaction-bytes-limit", "'1GiB'"),
         ("rocksdb.max-background-jobs", "0"),

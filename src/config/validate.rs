@@ -50,6 +50,7 @@ impl Config {
             ("basalt.gc-life-time", self.gc_life_time, Duration::from_secs(1)),
             ("resolved-ts.advance-ts-interval", self.advance_ts_interval, INTERVAL_MIN),
             ("raftstore.region-compact-check-interval", self.compact_check_interval, INTERVAL_MIN),
+            ("basalt.cold-compression-after", self.cold_after, Duration::from_secs(1)),
             ("basalt.compare-interval", self.compare_interval, Duration::from_secs(1)),
         ] {
             ensure!(value.is_zero() || value >= min, "{key} must be at least {min:?}, or 0s to disable it");

@@ -34,7 +34,7 @@ class NoSpaceListener final : public rocksdb::EventListener {
       return;
     }
     if (reason == rocksdb::BackgroundErrorReason::kCompaction) {
-      // The database is unchanged. A failed write of the manifest has another reason.
+      // The database is unchanged. A failed write of the manifest has another reason, except in recompress.rs.
       *error = rocksdb::Status::OK();
     } else if (error->severity() < rocksdb::Status::kHardError) {
       // Without paranoid checks, RocksDB would neither report a failed flush nor repeat it.

@@ -20,6 +20,7 @@ mod owned;
 mod partitioner;
 mod properties;
 mod rate_limiter;
+mod recompress;
 mod repair;
 mod spare;
 mod sst_handle;
@@ -79,6 +80,8 @@ struct Shared {
     flushed_sequence: AtomicU64,
     /// The number of hard links that `link_all` has created. It makes their names unique.
     links: AtomicU64,
+    /// Running recompressions, which RocksDB does not count as compactions.
+    recompressions: AtomicU64,
     closed: AtomicBool,
     corruption: Arc<CorruptionReports>,
     path: PathBuf,
@@ -144,6 +147,7 @@ impl RocksEngine {
                 memtable_bytes: AtomicU64::new(0),
                 flushed_sequence: AtomicU64::new(0),
                 links: AtomicU64::new(0),
+                recompressions: AtomicU64::new(0),
                 closed: AtomicBool::new(false),
                 corruption: opener.corruption.clone(),
                 path: path.to_owned(),
@@ -383,7 +387,8 @@ impl RocksEngine {
             slow_scans: self.handle().slow_scans(),
             block_cache_bytes: self.shared.opener.cache.used_bytes() as u64,
             background_jobs: db_property(property::NUM_RUNNING_FLUSHES)
-                + db_property(property::NUM_RUNNING_COMPACTIONS),
+                + db_property(property::NUM_RUNNING_COMPACTIONS)
+                + self.shared.recompressions.load(Ordering::Relaxed),
             disk_bytes: self.disk_bytes(),
             snapshots: db_property(property::NUM_SNAPSHOTS),
             last_sequence: self.last_sequence(),

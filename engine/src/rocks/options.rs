@@ -130,16 +130,21 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     Ok(db)
 }
 
-/// Warnings that are normal when SSTs are linked. The caller of a failed ingest reports its error anyway.
-const LINK_WARNINGS: [&str; 4] =
-    ["Failed to assign levels", "File ingestion handle destroyed", "Tail prefetch size", "opened without unique ID"];
+/// Warnings that are normal when SSTs are linked or recompressed. The caller of a failed ingest reports its error.
+const NORMAL_WARNINGS: [&str; 5] = [
+    "Failed to assign levels",
+    "File ingestion handle destroyed",
+    "Tail prefetch size",
+    "opened without unique ID",
+    "`CompactionOptions::compression`",
+];
 
 /// Forwards RocksDB's warnings and errors to the node's log.
 fn log(level: LogLevel, message: &str) {
     let message = message.trim_end();
     match level {
         LogLevel::Error | LogLevel::Fatal => tracing::error!(target: "rocksdb", "{message}"),
-        LogLevel::Warn if LINK_WARNINGS.iter().any(|text| message.contains(text)) => {
+        LogLevel::Warn if NORMAL_WARNINGS.iter().any(|text| message.contains(text)) => {
             tracing::debug!(target: "rocksdb", "{message}")
         }
         LogLevel::Warn => tracing::warn!(target: "rocksdb", "{message}"),
@@ -288,6 +293,8 @@ struct Filter {
 impl CompactionFilter for Filter {
     fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
         throttle::step();
+        // A recompression runs on the blocking pool.
+        executor::share_cpu_in_background();
         if self.gc.as_mut().is_some_and(|gc| gc.should_drop_with(key, value, |key| self.lookup.has_write_record(key))) {
             return CompactionDecision::Remove;
         }

@@ -306,6 +306,16 @@ impl SimEngine {
         Ok(())
     }
 
+    /// A CF counts as one SST that is always cold.
+    pub(crate) fn sst_usage(&self, cf: Cf) -> Vec<crate::SstUsage> {
+        let (number, bytes) = (cf.index() as u64, self.shared.disk.lock().bytes_in(cf, b"", b""));
+        Vec::from_iter((bytes > 0).then_some(crate::SstUsage { cf, number, level: 0, bytes, reads: 0, is_zstd: false }))
+    }
+
+    pub(crate) fn recompress(&self, sst: &crate::SstUsage) -> Result<bool, EngineError> {
+        self.compact(sst.cf, b"", b"").map(|()| true)
+    }
+
     pub(crate) fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         let disk = self.shared.disk.lock();
         ranges.iter().map(|(start, end)| disk.bytes_in(cf, start, end)).collect()

@@ -6,6 +6,7 @@ mod link;
 mod memtable;
 mod page_cache;
 mod properties;
+mod recompress;
 mod rocks;
 mod shared_snapshot;
 mod sim;

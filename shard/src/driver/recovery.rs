@@ -16,6 +16,7 @@ use crate::lifecycle::record::removal_record;
 use crate::maintenance::compaction::Maintenance;
 use crate::maintenance::engine_monitor::watch_engine;
 use crate::maintenance::gaps::erase_gaps;
+use crate::maintenance::recompression::run_recompression;
 use crate::maintenance::scrub::run_scrub;
 use crate::peer::{PeerMeta, PeerState, Phase, no_vote_ticks};
 use crate::raft::{queue_recovered, retry_on_no_space};
@@ -85,6 +86,7 @@ impl Opened {
             executor::spawn_local(executor::Class::Background, Maintenance::new(shard.clone()).run());
             executor::spawn_local(executor::Class::Background, watch_engine(shard.clone()));
             executor::spawn_local(executor::Class::Background, run_scrub(shard.clone()));
+            executor::spawn_local(executor::Class::Background, run_recompression(shard.clone()));
             for region in regions {
                 shard.inbox.push(PeerInput::Activate(region));
             }

@@ -4,6 +4,7 @@ pub(crate) mod compaction;
 pub(crate) mod engine_monitor;
 pub(crate) mod gaps;
 mod rebuild;
+pub(crate) mod recompression;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 

@@ -11,7 +11,7 @@ pub(crate) struct RunState {
     is_finished: Cell<bool>,
     is_log_corrupt: bool,
     /// Indexed by [`Background`].
-    signals: [Notify; 4],
+    signals: [Notify; 5],
 }
 
 /// A shard's background tasks.
@@ -21,6 +21,7 @@ pub(crate) enum Background {
     Maintenance,
     EngineMonitor,
     Scrub,
+    Recompression,
 }
 
 impl RunState {

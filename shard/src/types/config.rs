@@ -202,6 +202,9 @@ pub struct MaintenanceConfig {
     /// Time between two passes of the scrub (`basalt.scrub-interval`).
     #[default(Duration::from_secs(24 * 3600))]
     pub scrub_interval: Duration,
+    /// Time without reads after which an SST gets zstd (`basalt.cold-compression-after`); zero turns it off.
+    #[default(Duration::from_secs(600))]
+    pub cold_after: Duration,
     /// Whether writes are slowed while compactions lag (`storage.flow-control.enable`).
     #[default(true)]
     pub flow_control: bool,

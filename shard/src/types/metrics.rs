@@ -48,6 +48,8 @@ base::metrics! {
         Counter measured_bytes_total "Bytes read by region size scans. A sampled key counts as at least 8 KiB.";
         Counter compactions_total "Ranges that were compacted for their dead data.";
         Counter throttled_writes_total "Writes that were delayed or refused for compaction debt.";
+        Counter cold_rewritten_bytes_total "Bytes of rarely read SSTs that were rewritten with zstd.";
+        Counter hot_rewritten_bytes_total "Bytes of often read SSTs that were rewritten with LZ4.";
         Counter scrubbed_bytes_total "Bytes that the scrub has verified.";
         Counter scrub_passes_total "Passes of the scrub over all SSTs.";
         Counter corruptions_total "Corrupt SSTs that were found.";

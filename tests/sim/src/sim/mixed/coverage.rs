@@ -9,6 +9,7 @@ use super::{Mix, Switch};
 /// The name of every [`base::rare`] mark. A test compares the list with the source.
 pub const RARE_STATES: &[&str] = &[
     "GC overtakes a flashback",
+    "SST recompressed",
     "a compaction expires a value",
     "a restore compares raw keys one by one",
     "a restore leaves out a replica",

@@ -67,6 +67,7 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     if plan.has(Feature::Gc) {
         shard.gc.poll_interval = Duration::from_millis(pick(prng, [300, 300, 1000, 10_000]));
     }
+    shard.maintenance.cold_after = Duration::from_secs(pick(prng, [0, 5, 600, 600]));
 }
 
 /// Draws slices, batches, caches and rate limits.
