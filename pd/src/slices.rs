@@ -71,12 +71,11 @@ mod tests {
     #[test]
     fn work_ends_with_its_caller() {
         executor::run_one(executor::IoChoice::Epoll, async || {
-            let held = Rc::new(());
-            let watch = Rc::downgrade(&held);
-            let work = std::future::pending().map(move |()| drop(held));
+            let dropped = Rc::new(executor::Notify::new());
+            let guard = scopeguard::guard(Rc::clone(&dropped), |dropped| dropped.notify());
+            let work = std::future::pending().map(move |()| drop(guard));
             assert_eq!(run_in(Class::Scan, work).now_or_never(), None);
-            visit_all(0..10 * SLICE_STEPS, drop).await;
-            assert_eq!(watch.strong_count(), 0);
+            executor::timeout(Duration::from_secs(60), dropped.notified()).await.expect("the work is dropped");
         });
     }
 }
