@@ -56,7 +56,7 @@ install_with_profile() {
   profdata=$(find_llvm_profdata)
   step "instrumented build" install_binary "-Cprofile-generate=$work/build-scripts"
   step "training" scripts/pgo-train.sh "$binary" "$work/profiles"
-  # A sparse profile omits the functions that never ran, such as the coprocessor's. They are then optimized as usual,
+  # A sparse profile omits the functions that never ran, such as those of backups. They are then optimized as usual,
   # whereas a count of zero would optimize them for size.
   "$profdata" merge --sparse --output "$work/basalt.profdata" "$work/profiles"
   step "optimized build" install_binary "-Cprofile-use=$work/basalt.profdata"

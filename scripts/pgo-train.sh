@@ -42,7 +42,7 @@ train() {
 }
 
 raw=(get batched-get scan batched-scan put batched-put)
-transactional=(snapshot-get snapshot-scan one-phase two-phase)
+transactional=(snapshot-get snapshot-scan pushdown one-phase two-phase)
 train 1 "$(($(nproc) > 1 ? 2 : 1))" 512MiB "${raw[@]}"
 train 3 1 16MiB "${raw[@]}"
 train 1 "$(($(nproc) > 1 ? 2 : 1))" 512MiB "${transactional[@]}"

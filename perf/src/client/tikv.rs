@@ -94,6 +94,16 @@ requests! {
     SplitRegionRequest, SplitRegionResponse, "SplitRegion", 0;
 }
 
+impl RegionRequest for proto::coprocessor::Request {
+    type Response = proto::coprocessor::Response;
+    const PATH: &'static str = "/tikvpb.Tikv/Coprocessor";
+    const TAG: u32 = tag::COPROCESSOR;
+
+    fn region_error(response: &Self::Response) -> Option<&errorpb::Error> {
+        response.region_error.as_ref()
+    }
+}
+
 /// A region, and the connections to its leader's store.
 struct CachedRegion {
     start: Bytes,

@@ -10,6 +10,7 @@ use crate::load::Load;
 use crate::load::pace::Pace;
 use crate::workload::calls::{CallWorker, RawCall};
 use crate::workload::data::{RAW, VALUE_BYTES, key};
+use crate::workload::pushdown::{self, PushdownWorker};
 use crate::workload::raw::{self, RawOperation, RawWorker};
 use crate::workload::txn::{self, Kind, TxnWorker};
 
@@ -36,6 +37,8 @@ pub(crate) enum Workload {
     OnePhase,
     /// Two-phase commits of two keys in two regions.
     TwoPhase,
+    /// Coprocessor requests that select, sum, group or sort 100 rows.
+    Pushdown,
 }
 
 /// What a workload sends.
@@ -43,6 +46,7 @@ enum Requests {
     Raw(RawOperation, RpcMode),
     Scan(RpcMode),
     Txn(Kind),
+    Pushdown,
 }
 
 impl Workload {
@@ -58,11 +62,12 @@ impl Workload {
             Workload::SnapshotScan => Requests::Txn(Kind::Scan),
             Workload::OnePhase => Requests::Txn(Kind::OnePhase),
             Workload::TwoPhase => Requests::Txn(Kind::TwoPhase),
+            Workload::Pushdown => Requests::Pushdown,
         }
     }
 
     pub(crate) fn is_raw(self) -> bool {
-        !matches!(self.requests(), Requests::Txn(_))
+        !matches!(self.requests(), Requests::Txn(_) | Requests::Pushdown)
     }
 
     /// Returns the name in reports, by which the cost model also finds its formula.
@@ -71,6 +76,7 @@ impl Workload {
             Requests::Raw(operation, mode) => raw::raw_workload_name((operation, mode)),
             Requests::Scan(mode) => format!("{}, {}", RawCall::Scan.name(), mode.name()),
             Requests::Txn(kind) => kind.name().to_owned(),
+            Requests::Pushdown => "pushdown, 100 rows".to_owned(),
         }
     }
 }
@@ -91,7 +97,11 @@ impl Driver {
 
     /// Writes the keys that `workloads` use.
     pub(crate) async fn load(&mut self, workloads: &[Workload]) -> Result<()> {
-        if workloads.iter().any(|workload| !workload.is_raw()) {
+        if workloads.contains(&Workload::Pushdown) {
+            pushdown::prepare(&self.client, self.keys).await?;
+            self.snapshot = self.client.timestamp().await?;
+        }
+        if workloads.iter().any(|workload| matches!(workload.requests(), Requests::Txn(_))) {
             self.snapshot = txn::prepare(&self.client, self.keys, &mut self.prng).await?;
         }
         if workloads.iter().any(|workload| workload.is_raw()) {
@@ -110,6 +120,9 @@ impl Driver {
             }
             Requests::Scan(mode) => {
                 Load::start(CallWorker::workers(client, (RawCall::Scan, mode), in_flight, keys, prng), pace)
+            }
+            Requests::Pushdown => {
+                Load::start(PushdownWorker::workers(client, in_flight, (keys, self.snapshot), prng), pace)
             }
             Requests::Txn(kind) => {
                 Load::start(TxnWorker::workers(client, kind, in_flight, (keys, self.snapshot), prng), pace)

@@ -3,6 +3,7 @@
 pub(crate) mod calls;
 pub(crate) mod data;
 pub(crate) mod driver;
+mod pushdown;
 pub(crate) mod raw;
 pub(crate) mod txn;
 pub(crate) mod ycsb;

@@ -216,16 +216,7 @@ impl TxnWorker {
             for first in (offset..keys).step_by(self.workers * LOAD_KEYS as usize) {
                 let pair = |number| (key(prefix, number), self.session.random_value(VALUE_BYTES));
                 let pairs: Vec<_> = (first..keys.min(first + LOAD_KEYS)).map(pair).collect();
-                let start = self.session.client.timestamp().await?;
-                let request = |pairs: Vec<(Bytes, Bytes)>| {
-                    prewrite_request(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[]))
-                };
-                let (client, route) = (&self.session.client, self.session.route());
-                for response in
-                    client.send_by_region(route, pairs, |(key, _)| memcomparable(key).into(), request).await?
-                {
-                    check_prewrite(CommitMode::OnePhase, start, response)?.ok_or_else(unexpected_conflict)?;
-                }
+                write_pairs(&self.session.client, self.session.route(), pairs).await?;
             }
         }
         Ok(())
@@ -291,6 +282,17 @@ fn check_prewrite(
     };
     ensure!(is_as_requested, "{commit_mode:?} commit fell back to 2PC: {response:?}");
     Ok(Some(response))
+}
+
+/// Writes `pairs` with one 1PC per region.
+pub(super) async fn write_pairs(client: &Tikv, route: (usize, RpcMode), pairs: Vec<(Bytes, Bytes)>) -> Result<()> {
+    let start = client.timestamp().await?;
+    let request =
+        |pairs: Vec<(Bytes, Bytes)>| prewrite_request(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[]));
+    for response in client.send_by_region(route, pairs, |(key, _)| memcomparable(key).into(), request).await? {
+        check_prewrite(CommitMode::OnePhase, start, response)?.ok_or_else(unexpected_conflict)?;
+    }
+    Ok(())
 }
 
 /// Reads loaded keys at the timestamp `version`, with one batch get per region.
