@@ -21,6 +21,12 @@ use shard::{RegionError, RegionRead};
 
 /// Slices (steps of `SCAN_SLICE` entries) after which a task moves from the core to the blocking pool.
 const SLICES_ON_CORE: usize = 8;
+/// A task does not yield before it has read one slice, or its bytes times one more than its functions reach this. Most
+/// OLTP requests thus finish in one poll, without a task of their own.
+const SMALL_TASK_COST: u64 = 64 << 10;
+/// In that slice, a seek counts as this many entries.
+const SEEK_ENTRIES: u64 = 8;
+
 /// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
 
@@ -135,7 +141,11 @@ impl Request {
                 }
                 Err(error) => return Err(error.into()),
             }
-            executor::yield_now().await;
+            let (_, work) = task.stats();
+            let cost = work.bytes * (1 + task.signatures().len() as u64);
+            if work.entries_visited + work.seeks * SEEK_ENTRIES >= SCAN_SLICE as u64 || cost >= SMALL_TASK_COST {
+                executor::yield_now().await;
+            }
         }
         Ok(false)
     }

@@ -107,7 +107,12 @@ impl Decimal {
     /// Returns the number of digits before the point, without leading zeros.
     pub fn int_digits(self) -> u8 {
         let digits = match self.narrow() {
-            Some(coefficient) => coefficient.unsigned_abs().checked_ilog10().map_or(0, |log| log as u8 + 1),
+            Some(coefficient) => {
+                // The logarithm of 128 bits needs a slow division.
+                let magnitude = coefficient.unsigned_abs();
+                let log = u64::try_from(magnitude).map_or_else(|_| magnitude.checked_ilog10(), u64::checked_ilog10);
+                log.map_or(0, |log| log as u8 + 1)
+            }
             None => wide::digit_count(self.wide()),
         };
         digits.saturating_sub(self.scale)
