@@ -1,4 +1,4 @@
-//! Selects the entries that a backup copies: the newest version of each key, in its stored form.
+//! Selects the entries that a backup copies: the newest version of each key, as TiKV would store it.
 //!
 //! A transactional backup first runs a [`LockCheck`] over its range. A [`BackupScan`] then passes the entries to a
 //! [`Sink`], in steps. [`first_key_from`] translates region bounds into the user keys that backup clients work with.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::scan::Progress;
 use super::{Entry, Sink};
-use crate::txn::{LongValues, Reader, TimeStamp, WriteKind, WriteRecord, key, plain_put};
+use crate::txn::{LongValues, Reader, SHORT_VALUE_BYTES_MAX, TimeStamp, WriteKind, WriteRecord, key, plain_put};
 use crate::{Cf, ReadError, ReadView};
 
 /// Selects the newest Put or Delete of each key that was committed in `(start_ts, end_ts]`.
@@ -47,6 +47,14 @@ impl TxnSelection {
             }
         };
         let user_key = &key::decode_to_vec(encoded)?[..];
+        if let Some(value) = short_value.filter(|value| value.len() > SHORT_VALUE_BYTES_MAX) {
+            base::rare::reached("inline value backed up");
+            let key = &key::versioned(encoded, start_ts);
+            let record = WriteRecord { short_value: None, ..WriteRecord::decode_without_value(stored)? };
+            sink.put(Entry { cf: Cf::Default, key, value, pair: Some((user_key, value)) })?;
+            sink.put(Entry { cf: Cf::Write, key: stored_key, value: &record.encode(), pair: None })?;
+            return Ok(Progress::Finished);
+        }
         if short_value.is_none() {
             let key = &key::versioned(encoded, start_ts);
             let put = |value: &[u8]| sink.put(Entry { cf: Cf::Default, key, value, pair: Some((user_key, value)) });

@@ -5,7 +5,8 @@ use bytes::{Buf, Bytes};
 
 use super::TimeStamp;
 
-/// Values up to this size are stored in the lock and the write record. Longer ones go to the default CF.
+/// Values up to this size are stored in the lock and the write record. Longer ones go to the default CF, unless
+/// a 1PC stores them inline.
 pub const SHORT_VALUE_BYTES_MAX: usize = 255;
 
 /// The last Put or Delete before a Lock or Rollback record. Readers use it to seek instead of stepping.

@@ -96,6 +96,8 @@ pub struct SweepStats {
     pub records: u64,
     /// Bytes of their keys and values.
     pub bytes: u64,
+    /// The part of `bytes` in inline values.
+    pub inline_bytes: u64,
     /// The number of records to remove.
     pub garbage: u64,
 }
@@ -143,9 +145,15 @@ impl Sweep {
     /// # Errors
     /// If the view fails. The plan so far stays valid, and the next call resumes after it.
     pub fn step(&mut self, view: &impl ReadView, entries: u64) -> Result<Step, ReadError> {
+        self.step_within(view, entries, u64::MAX)
+    }
+
+    /// Like [`step`](Self::step), and also ends once it has read `bytes`.
+    pub fn step_within(&mut self, view: &impl ReadView, entries: u64, bytes: u64) -> Result<Step, ReadError> {
         if self.done {
             return Ok(Step::Done);
         }
+        let before = self.stats.bytes;
         let mut cursor = view.cursor(Cf::Write, &self.lower, &self.upper)?;
         for _ in 0..entries.max(1) {
             let Some((stored_key, stored)) = cursor.next_entry()? else {
@@ -159,6 +167,9 @@ impl Sweep {
             self.lower.extend_from_slice(&stored_key);
             self.lower.push(0);
             self.visit(&stored_key, &stored);
+            if self.stats.bytes - before >= bytes {
+                break;
+            }
         }
         Ok(Step::More)
     }
@@ -166,6 +177,8 @@ impl Sweep {
     fn visit(&mut self, stored_key: &Bytes, stored: &Bytes) {
         let Some((commit_ts, record)) = self.decode_entry(stored_key, stored) else { return };
         let Some(key) = &mut self.key else { return };
+        self.stats.inline_bytes +=
+            record.short_value.as_ref().filter(|_| record.has_inline_value()).map_or(0, Bytes::len) as u64;
         let decision = key.classifier.classify(commit_ts, &record);
         self.horizon = self.horizon.join(key.classifier.horizon());
         match decision {

@@ -25,13 +25,13 @@ impl<C: Cursor> Peeked<C> {
 
     pub(super) fn advance<V: ReadView>(&mut self, reader: &Reader<'_, V>) -> Result<(), ReadError> {
         reader.step()?;
-        self.entry = self.cursor.next_entry()?;
+        self.entry = self.cursor.next_entry()?.inspect(|(_, stored)| reader.count_bytes(stored));
         Ok(())
     }
 
     pub(super) fn back<V: ReadView>(&mut self, reader: &Reader<'_, V>) -> Result<(), ReadError> {
         reader.step()?;
-        self.entry = self.cursor.prev_entry()?;
+        self.entry = self.cursor.prev_entry()?.inspect(|(_, stored)| reader.count_bytes(stored));
         Ok(())
     }
 

@@ -84,8 +84,7 @@ impl RangeScan {
                 out.truncate(before);
             }
             self.stats.bytes += (out.bytes() - bytes_before) as u64;
-            let Stats { seeks, entries_visited, .. } = reader.stats();
-            if result.is_err() || limit.is_reached(out, entries_visited + seeks * SEEK_COST) {
+            if result.is_err() || limit.is_reached(out, reader.work() + reader.stats().seeks * SEEK_COST) {
                 break;
             }
         }

@@ -12,6 +12,9 @@ use crate::{Cf, Cursor, ReadError, ReadView};
 /// The number of steps after which a seek is cheaper.
 pub(crate) const STEPS_BEFORE_SEEK: u64 = 8;
 
+/// In a limit on steps, a record counts once more for each this many bytes.
+pub const BYTES_PER_STEP: usize = 512;
+
 /// Read statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
@@ -28,6 +31,8 @@ pub struct Reader<'v, V> {
     view: &'v V,
     seeks: Cell<u64>,
     entries_visited: Cell<u64>,
+    /// The further steps that large records count as.
+    extra_steps: Cell<u64>,
     limit: u64,
     /// In-memory pessimistic locks, which the view does not contain.
     in_memory: Option<&'v LocksByKey>,
@@ -73,6 +78,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
             view,
             seeks,
             entries_visited,
+            extra_steps: Cell::new(0),
             limit,
             in_memory: None,
             newest_ts: None,
@@ -125,11 +131,22 @@ impl<'v, V: ReadView> Reader<'v, V> {
         self.seeks.set(self.seeks.get() + 1);
     }
 
+    #[inline]
+    pub(super) fn count_bytes(&self, stored: &[u8]) {
+        self.extra_steps.update(|steps| steps + (stored.len() / BYTES_PER_STEP) as u64);
+    }
+
+    /// Returns the steps so far, weighted by the size of their records.
+    #[inline]
+    pub(super) fn work(&self) -> u64 {
+        self.entries_visited.get() + self.extra_steps.get()
+    }
+
     /// Counts an entry before it is read.
     pub(super) fn step(&self) -> Result<(), ReadError> {
         let entries_visited = self.entries_visited.get() + 1;
         self.entries_visited.set(entries_visited);
-        if entries_visited > self.limit { Err(ReadError::NotCached) } else { Ok(()) }
+        if self.work() > self.limit { Err(ReadError::NotCached) } else { Ok(()) }
     }
 
     /// Returns the exclusive lock of a key. Cost: as [`locks`](Self::locks).
@@ -230,8 +247,10 @@ impl<V: ReadView> Versions<'_, '_, V> {
     /// Returns the next older record and its `commit_ts`.
     pub(super) fn next(&mut self) -> Result<Option<(TimeStamp, WriteRecord)>, ReadError> {
         self.reader.step()?;
-        let decode =
-            |stored_key: &[u8], stored: &[u8]| Ok((key::split(stored_key)?.1, WriteRecord::decode_borrowed(stored)?));
+        let decode = |stored_key: &[u8], stored: &[u8]| {
+            self.reader.count_bytes(stored);
+            Ok((key::split(stored_key)?.1, WriteRecord::decode_borrowed(stored)?))
+        };
         self.cursor.next_with(decode)?.transpose()
     }
 

@@ -139,6 +139,10 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
                     (is_finished, versions) = (false, 0);
                 }
                 versions += 1;
+                // A value that is returned counts against the limit on bytes.
+                if is_finished || self.key_only {
+                    self.reader.count_bytes(stored);
+                }
                 if is_finished { Ok(Next::Skip) } else { self.visit(encoded, commit_ts, stored) }
             })?;
             let Some(next) = next else { return Ok(false) };
@@ -214,11 +218,12 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
     #[inline]
     fn is_full(&self, values: &LongValues<'_, V::Cursor>) -> bool {
         let limit = SpanLimit { bytes: self.limit.bytes.saturating_sub(values.skipped_bytes()), ..self.limit };
-        limit.is_reached(self.out, self.reader.stats().entries_visited)
+        limit.is_reached(self.out, self.reader.work())
     }
 
     /// Returns the record if it is a Put or a Delete at or before the read timestamp.
     fn visible_data(&mut self, encoded: &[u8], ts: TimeStamp, stored: &Bytes) -> Result<Option<WriteRecord>, TxnError> {
+        self.reader.count_bytes(stored);
         let record = WriteRecord::decode(stored)?;
         if ts <= self.options.ts {
             // A record with a GC fence is hidden from reads at or above the fence, so a later read may differ.

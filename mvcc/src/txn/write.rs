@@ -1,11 +1,14 @@
-//! Write records in TiKV's format: the commits and rollbacks of a key.
+//! Write records: the commits and rollbacks of a key.
+//!
+//! The format is TiKV's with one more field, the *inline value*: a value that TiKV would store in the default CF. A
+//! record that leaves the cluster must not have one; see [`WriteRecord::take_inline_value`].
 
 use base::codec::{DecodeError, decode_varint};
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 
 use super::TimeStamp;
-use super::codec::{Decoder, LastChange, Writer};
+use super::codec::{Decoder, LastChange, SHORT_VALUE_BYTES_MAX, Writer};
 use crate::ReadError;
 
 /// The short value that marks a protected rollback.
@@ -68,7 +71,7 @@ pub struct WriteRecord {
     pub kind: WriteKind,
     /// The transaction.
     pub start_ts: TimeStamp,
-    /// The value if it is short, or the mark of a protected rollback.
+    /// The value if it is short or inline, or the mark of a protected rollback.
     pub short_value: Option<Bytes>,
     /// Whether the transaction whose `start_ts` equals this record's `commit_ts` was rolled back.
     pub has_overlapped_rollback: bool,
@@ -102,6 +105,16 @@ impl WriteRecord {
         self.kind == WriteKind::Put && self.short_value.is_none()
     }
 
+    /// Returns whether the record holds a value that is too long for TiKV's format.
+    pub fn has_inline_value(&self) -> bool {
+        self.short_value.as_ref().is_some_and(|value| value.len() > SHORT_VALUE_BYTES_MAX)
+    }
+
+    /// Converts the record to TiKV's format. Returns the value that then belongs in the default CF, at `start_ts`.
+    pub fn take_inline_value(&mut self) -> Option<Bytes> {
+        if self.has_inline_value() { self.short_value.take() } else { None }
+    }
+
     /// Returns whether this record at `commit_ts` is a rollback or an overlapped rollback of transaction `start_ts`.
     pub(super) fn rolls_back(&self, commit_ts: TimeStamp, start_ts: TimeStamp) -> bool {
         commit_ts == start_ts && (self.kind == WriteKind::Rollback || self.has_overlapped_rollback)
@@ -117,7 +130,10 @@ impl WriteRecord {
         let mut out = Writer(Vec::with_capacity(16 + self.short_value.as_ref().map_or(0, Bytes::len)));
         out.byte(self.kind.tag()).varint(self.start_ts.0);
         if let Some(value) = &self.short_value {
-            out.short_value(value);
+            match self.has_inline_value() {
+                true => out.byte(b'V').compact(value),
+                false => out.short_value(value),
+            };
         }
         if self.has_overlapped_rollback {
             out.byte(b'R');
@@ -141,6 +157,14 @@ impl WriteRecord {
         decode(Decoder(stored.clone())).map_err(error)
     }
 
+    /// Like [`decode`](Self::decode), for a caller that needs no value. That of a Put may be replaced by an empty one.
+    pub fn decode_without_value(stored: &[u8]) -> Result<WriteRecord, ReadError> {
+        match plain_put(stored) {
+            Some((start_ts, value)) => Ok(WriteRecord::new(WriteKind::Put, start_ts, value.map(|_| Bytes::new()))),
+            None => WriteRecord::decode(&Bytes::copy_from_slice(stored)),
+        }
+    }
+
     /// Like [`decode`](Self::decode), for a record that a cursor lends. Of a plain Put it copies only the short value.
     pub(super) fn decode_borrowed(stored: &[u8]) -> Result<WriteRecord, ReadError> {
         match plain_put(stored) {
@@ -160,6 +184,11 @@ pub(crate) fn plain_put(stored: &[u8]) -> Option<(TimeStamp, Option<&[u8]>)> {
     match rest {
         [] => Some((start_ts, None)),
         [b'v', len, value @ ..] if value.len() == usize::from(*len) => Some((start_ts, Some(value))),
+        [b'V', field @ ..] => {
+            let mut value = field;
+            let is_whole = decode_varint(&mut value).ok()? == (value.len() as u64) << 1;
+            (is_whole && value.len() > SHORT_VALUE_BYTES_MAX).then_some((start_ts, Some(value)))
+        }
         _ => None,
     }
 }
@@ -169,7 +198,13 @@ fn decode(mut decoder: Decoder) -> Result<WriteRecord, DecodeError> {
     let mut record = WriteRecord::new(kind, TimeStamp(decoder.varint()?), None);
     while !decoder.is_empty() {
         match decoder.byte()? {
-            b'v' => record.short_value = Some(decoder.short_value()?),
+            b'v' if !record.has_inline_value() => record.short_value = Some(decoder.short_value()?),
+            b'V' => {
+                record.short_value = Some(decoder.compact()?);
+                if kind != WriteKind::Put || !record.has_inline_value() {
+                    return Err(DecodeError::Malformed);
+                }
+            }
             b'R' => record.has_overlapped_rollback = true,
             b'F' => record.gc_fence = Some(decoder.ts()?),
             b'l' => record.last_change = decoder.last_change()?,

@@ -65,6 +65,20 @@ fn get(region: &Region, key: &Bytes, ts: u64) -> Option<Bytes> {
     txn::get(&Reader::new(&region.view()), key, &options).expect("readable")
 }
 
+fn without_inline_values(mut region: Region) -> Region {
+    let records = BTreeMap::clone(&region.cfs()[Cf::Write.index()]);
+    for (stored_key, stored) in records {
+        let mut record = WriteRecord::decode(&stored).expect("valid");
+        let Some(value) = record.take_inline_value() else { continue };
+        let key = key::versioned(key::split(&stored_key).expect("valid").0, record.start_ts);
+        region.change(&[
+            Modify::Put { cf: Cf::Default, key, value },
+            Modify::Put { cf: Cf::Write, key: stored_key, value: record.encode() },
+        ]);
+    }
+    region
+}
+
 fn between(start_ts: u64, end_ts: u64) -> Selection {
     Selection::Txn(TxnSelection { start_ts: TimeStamp(start_ts), end_ts: TimeStamp(end_ts) })
 }
@@ -91,6 +105,7 @@ fn full_and_incremental_backups_restore_their_timestamps() {
                 assert_eq!(get(&target, key, second), get(&source, key, second), "seed {seed}");
             }
         }
+        let source = without_inline_values(source);
         for cf in [Cf::Default, Cf::Write] {
             let (copies, originals) = (&target.cfs()[cf.index()], &source.cfs()[cf.index()]);
             assert!(copies.iter().all(|(key, value)| originals.get(key) == Some(value)), "seed {seed}");

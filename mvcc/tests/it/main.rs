@@ -1,6 +1,7 @@
 //! Integration tests of `mvcc`, in one binary so that they are linked once.
 
 mod backup;
+mod inline_values;
 mod range_scan;
 mod raw_model;
 mod raw_reads;

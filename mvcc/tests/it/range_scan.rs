@@ -43,7 +43,11 @@ fn write_history(prng: &mut Prng, region: &mut Region, name: &[u8], lock_one_in:
     for version in 0..pick(prng, &[0, 1, 1, 2, 3, 7, 8, 9, 10, 20]) {
         let (kind, start_ts) = (if version == 0 { Put } else { pick(prng, kinds) }, TimeStamp(ts + prng.below(2)));
         let commit_ts = start_ts.0 + if kind == Rollback { 0 } else { prng.range(1, 2) };
-        let value = if kind == Put { random_value(prng, region, &encoded, start_ts) } else { None };
+        let value = match kind {
+            Put if prng.one_in(4) => Some(vec![ts as u8; pick(prng, &[255, 256, 9000])].into()),
+            Put => random_value(prng, region, &encoded, start_ts),
+            _ => None,
+        };
         let gc_fence = (kind.is_data() && prng.one_in(20)).then(|| TimeStamp(pick(prng, &[0, commit_ts + 5])));
         let record = WriteRecord { gc_fence, ..WriteRecord::new(kind, start_ts, value) };
         put(region, Cf::Write, key::versioned(&encoded, TimeStamp(commit_ts)), record.encode());

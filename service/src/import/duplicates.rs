@@ -105,11 +105,11 @@ impl Detector {
         let mut cursor = self.view.cursor(Cf::Write, &self.next_key.take().unwrap_or_default(), &self.end)?;
         let (mut pairs, mut bytes, mut records) = (Vec::new(), 0, 0);
         while let Some((stored_key, value)) = cursor.next_entry()? {
-            if records == SLICE_RECORDS || pairs.len() >= RESPONSE_MAX.0 || bytes >= RESPONSE_MAX.1 {
+            if records >= SLICE_RECORDS || pairs.len() >= RESPONSE_MAX.0 || bytes >= RESPONSE_MAX.1 {
                 self.next_key = Some(stored_key);
                 break;
             }
-            records += 1;
+            records += 1 + value.len() / mvcc::txn::BYTES_PER_STEP;
             for (commit_ts, record) in self.visit(&stored_key, &value)?.into_iter().flatten() {
                 let pair = self.pair(commit_ts, record)?;
                 bytes += pair.key.len() + pair.value.len();

@@ -114,8 +114,9 @@ impl Rewriter {
         if !self.has_user_keys && !is_versioned(&self.new_key) {
             return Err(not_versioned());
         }
-        let record = WriteRecord::decode(&Bytes::copy_from_slice(value));
-        let mut record = record.map_err(|_| invalid("an entry of the SST is not a write record"))?;
+        let record =
+            WriteRecord::decode(&Bytes::copy_from_slice(value)).ok().filter(|record| !record.has_inline_value());
+        let mut record = record.ok_or_else(|| invalid("an entry of the SST is not a write record"))?;
         // A fence names a newer version in the source cluster. Without that version, it would hide this one.
         let fence = record.gc_fence.as_mut().filter(|fence| !fence.is_zero());
         let had_fence = fence.map(|fence| *fence = TimeStamp(0)).is_some();
@@ -255,6 +256,13 @@ mod tests {
             (Legacy, prefixes(b"b", b"c"), Cf::Default, (key.clone(), record.clone()), "lacks the old prefix"),
             (Keyspace, prefixes(b"", b""), Cf::Default, (key.slice(1..), record.clone()), "not an encoded key"),
             (Legacy, prefixes(b"a", b"cc"), Cf::Write, (key.clone(), record.clone()), "not an encoded key"),
+            (
+                Legacy,
+                prefixes(b"", b""),
+                Cf::Write,
+                (key.clone(), WriteRecord::new(WriteKind::Put, TimeStamp(1), Some(vec![0; 256].into())).encode()),
+                "not a write record",
+            ),
             (Legacy, retimed, Cf::Default, ("short".into(), record), "not an encoded key"),
             (Legacy, prefixes(b"", b""), Cf::Write, (key, "?".into()), "not a write record"),
         ];

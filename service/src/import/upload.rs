@@ -65,5 +65,5 @@ fn stage_sst(stager: &mut Stager, cf: Cf, file: &StagingPath) -> Result<(), Stag
 
 fn is_write_record(stored_key: &[u8], value: &[u8]) -> bool {
     key::split(stored_key).is_ok_and(|(encoded, _)| key::decode(encoded).is_ok())
-        && WriteRecord::decode(&Bytes::copy_from_slice(value)).is_ok()
+        && WriteRecord::decode(&Bytes::copy_from_slice(value)).is_ok_and(|record| !record.has_inline_value())
 }

@@ -132,7 +132,7 @@ impl Flashback {
             self.bytes += changes.iter().map(Modify::data_bytes).sum::<usize>();
             self.changes.extend(changes);
             self.lower = key::after(&encoded);
-            if reader.stats().entries_visited >= entries {
+            if reader.work() >= entries {
                 return Ok(Step::More);
             }
             skip(reader, &mut cursor, &encoded)?;

@@ -8,7 +8,7 @@ use crate::txn::peeked::Peeked;
 use crate::txn::{KeyLocks, Lock, LockFilter, PessimisticLocks, Reader, TimeStamp, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
 
-/// Returns the lock, all write records and all long values of a key, newest first.
+/// Returns the lock, all write records and all long values of a key, newest first, as TiKV would store them.
 ///
 /// Cost: one step per entry.
 pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Result<kv::MvccInfo, ReadError> {
@@ -18,7 +18,9 @@ pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Res
     let mut info = kv::MvccInfo { lock: lock.as_ref().map(to_mvcc_lock), ..Default::default() };
     let mut versions = reader.versions(&encoded)?;
     versions.seek(TimeStamp::MAX)?;
-    while let Some((commit_ts, record)) = versions.next()? {
+    while let Some((commit_ts, mut record)) = versions.next()? {
+        let start_ts = record.start_ts.0;
+        info.values.extend(record.take_inline_value().map(|value| kv::MvccValue { start_ts, value }));
         info.writes.push(to_mvcc_write(commit_ts, record));
     }
     let mut cursor = reader.view().cursor(Cf::Default, &encoded, &key::after(&encoded))?;
@@ -27,6 +29,7 @@ pub fn mvcc_by_key<V: ReadView>(reader: &Reader<'_, V>, user_key: &Bytes) -> Res
         reader.step()?;
         info.values.push(kv::MvccValue { start_ts: key::split(&stored_key)?.1.0, value });
     }
+    info.values.sort_by_key(|value| std::cmp::Reverse(value.start_ts));
     Ok(info)
 }
 
@@ -118,6 +121,9 @@ impl StartTsSearch {
                 return Ok(Step::Done);
             }
             self.lower = [&stored_key[..], &[0]].concat();
+            if reader.work() > entries {
+                break;
+            }
             cursor.advance(&reader)?;
         }
         Ok(Step::More)

@@ -36,6 +36,7 @@ pub struct Prewritten {
     start_ts: TimeStamp,
     max_commit_ts: TimeStamp,
     mode: CommitMode,
+    inline_bytes_max: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,7 +118,7 @@ pub(super) fn prewrite_generation<V: ReadView>(
         Err(error) => Outcome::Failed(vec![error]),
     };
     let (start_ts, max_commit_ts) = (TimeStamp(request.start_version), TimeStamp(request.max_commit_ts));
-    Ok(Prewritten { outcome, start_ts, max_commit_ts, mode })
+    Ok(Prewritten { outcome, start_ts, max_commit_ts, mode, inline_bytes_max: 0 })
 }
 
 struct Checker<'r, 'v, V> {
@@ -578,6 +579,12 @@ fn is_empty_range<V: ReadView>(reader: &Reader<'_, V>, request: &kv::PrewriteReq
 }
 
 impl Prewritten {
+    /// Lets a 1PC store values of up to `bytes_max` in its write records.
+    #[must_use]
+    pub fn with_inline_values(self, bytes_max: usize) -> Prewritten {
+        Prewritten { inline_bytes_max: bytes_max, ..self }
+    }
+
     /// Returns locks that block every read that [`Plan::in_memory`] will block, whatever `max_ts` is.
     pub fn memory_locks(&self) -> LocksByKey {
         match &self.outcome {
@@ -591,7 +598,7 @@ impl Prewritten {
     /// Returns the changes and the response. An async commit or 1PC gets a timestamp above `max_ts`, the highest read
     /// timestamp. From this call on, readers must check [`Plan::in_memory`].
     pub fn finish(self, max_ts: TimeStamp) -> Planned<kv::PrewriteResponse> {
-        let Prewritten { outcome, start_ts, max_commit_ts, mode } = self;
+        let Prewritten { outcome, start_ts, max_commit_ts, mode, inline_bytes_max } = self;
         let response = kv::PrewriteResponse::default();
         let (mut locks, constraints) = match outcome {
             Outcome::Failed(errors) => {
@@ -628,9 +635,10 @@ impl Prewritten {
         }
         let in_memory = locks.iter().map(|key| (key.encoded.clone(), key.lock.clone())).collect();
         let (plan, response) = match mode {
-            CommitMode::OnePc => {
-                (commit_one_pc(locks, commit_ts), kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response })
-            }
+            CommitMode::OnePc => (
+                commit_one_pc(locks, commit_ts, inline_bytes_max),
+                kv::PrewriteResponse { one_pc_commit_ts: commit_ts.0, ..response },
+            ),
             _ => (write_locks(locks), kv::PrewriteResponse { min_commit_ts: commit_ts.0, ..response }),
         };
         Planned { plan: Plan { in_memory, ..plan }, response }
@@ -657,14 +665,16 @@ fn write_locks(locks: Vec<KeyLock>) -> Plan {
     plan
 }
 
-fn commit_one_pc(locks: Vec<KeyLock>, commit_ts: TimeStamp) -> Plan {
+fn commit_one_pc(locks: Vec<KeyLock>, commit_ts: TimeStamp, inline_bytes_max: usize) -> Plan {
     let mut plan = Plan::default();
     for KeyLock { encoded, lock, value, was_locked, .. } in locks {
         let Some(kind) = lock.kind.committed() else { continue };
-        if let Some(value) = value {
-            plan.put_value(&encoded, lock.start_ts, value);
-        }
         let mut record = WriteRecord::new(kind, lock.start_ts, lock.short_value);
+        match value {
+            Some(value) if value.len() <= inline_bytes_max => record.short_value = Some(value),
+            Some(value) => plan.put_value(&encoded, lock.start_ts, value),
+            None => {}
+        }
         record.txn_source = lock.txn_source;
         record.last_change = lock.last_change;
         plan.put_record(&encoded, commit_ts, &record);

@@ -30,7 +30,7 @@ impl Scan {
         cut: Option<Vec<u8>>,
         entries: u64,
     ) -> Result<bool, TxnError> {
-        let entries = reader.stats().entries_visited.saturating_add(entries);
+        let entries = reader.work().saturating_add(entries);
         let limit = SpanLimit::new(&self.results, self.results.pairs.remaining(), entries);
         let (is_last, reverse) = (cut.is_none(), self.request.reverse);
         let end = cut.unwrap_or_else(|| if reverse { self.lower.clone() } else { self.upper.clone() });
@@ -60,7 +60,7 @@ impl Scan {
             self.add_result(&next.encoded, found)?;
             // The key is done, even if advancing to the next key fails.
             self.lower = key::after(&next.encoded);
-            if limit.is_reached(&self.results, reader.stats().entries_visited) {
+            if limit.is_reached(&self.results, reader.work()) {
                 return Ok(false);
             }
             skip(reader, &mut writes, &next.encoded)?;
@@ -90,7 +90,7 @@ impl Scan {
             };
             self.add_result(&next.encoded, found)?;
             self.upper = next.encoded.to_vec();
-            if limit.is_reached(&self.results, reader.stats().entries_visited) {
+            if limit.is_reached(&self.results, reader.work()) {
                 return Ok(false);
             }
         }
