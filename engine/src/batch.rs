@@ -22,6 +22,7 @@ const TAG_RANGE_DELETION: u8 = 0xF;
 pub struct EncodedBatch {
     bytes: Vec<u8>,
     count: u32,
+    lock_count: u32,
     data_bytes: usize,
 }
 
@@ -60,13 +61,14 @@ impl EncodedBatch {
     pub fn with_capacity(bytes: usize) -> EncodedBatch {
         let mut buffer = Vec::with_capacity(HEADER + bytes);
         buffer.resize(HEADER, 0);
-        EncodedBatch { bytes: buffer, count: 0, data_bytes: 0 }
+        EncodedBatch { bytes: buffer, count: 0, lock_count: 0, data_bytes: 0 }
     }
 
     /// Appends all operations of `other`.
     pub fn append(&mut self, other: &EncodedBatch) {
         self.bytes.extend_from_slice(&other.bytes[HEADER..]);
         self.data_bytes += other.data_bytes;
+        self.lock_count += other.lock_count;
         self.set_count(self.count + other.count);
     }
 
@@ -121,6 +123,11 @@ impl EncodedBatch {
         self.count as usize
     }
 
+    /// Returns the number of operations on the lock CF.
+    pub fn lock_count(&self) -> usize {
+        self.lock_count as usize
+    }
+
     /// Returns the total size of keys and values.
     pub fn data_bytes(&self) -> usize {
         self.data_bytes
@@ -129,7 +136,7 @@ impl EncodedBatch {
     /// Removes all operations and keeps the allocation.
     pub fn clear(&mut self) {
         self.bytes.truncate(HEADER);
-        self.data_bytes = 0;
+        (self.data_bytes, self.lock_count) = (0, 0);
         self.set_count(0);
     }
 
@@ -161,6 +168,7 @@ impl EncodedBatch {
 
     fn push_tag(&mut self, default_tag: u8, cf_tag: u8, cf: Cf) {
         self.set_count(self.count + 1);
+        self.lock_count += u32::from(cf == Cf::Lock);
         if cf == Cf::Default {
             self.bytes.push(default_tag);
         } else {

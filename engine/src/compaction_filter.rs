@@ -211,7 +211,7 @@ impl WriteCompactionFilter {
             });
         }
         let current = self.key.as_mut().filter(|current| current.is_filtered)?;
-        let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
+        let record = WriteRecord::decode_without_value(value).ok()?;
         let decision = current.classifier.classify(commit_ts, &record);
         let must_defer =
             decision == GcDecision::RemoveLast || (decision == GcDecision::Remove && record.has_long_value());

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
+use super::lock_index::LockIndex;
 use super::rocks::RocksEngine;
 use super::sim::SimEngine;
 use super::{
@@ -51,8 +52,8 @@ impl Engine {
     #[inline]
     pub fn write(&self, batch: EncodedBatch, mode: WriteMode) -> Result<(), WriteError> {
         match self {
-            Engine::Rocks(engine) => engine.write(batch, mode),
-            Engine::Sim(engine) => engine.write(batch, mode),
+            Engine::Rocks(engine) => engine.lock_index().write(batch, |batch| engine.write(batch, mode)),
+            Engine::Sim(engine) => engine.lock_index().write(batch, |batch| engine.write(batch, mode)),
             Engine::Hooked(hook) => hook.write(batch, mode),
         }
     }
@@ -168,7 +169,7 @@ impl Engine {
     /// Like [`ingest`](Self::ingest), with a choice of what open snapshots see. Blocks.
     pub fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.ingest_with(cf, files, mode))
+        self.change_files(cf, || dispatch!(self, engine => engine.ingest_with(cf, files, mode)))
     }
 
     /// Durably adds SSTs of `source` that lie entirely in `[start, end)` of `cf`, by hard links. Returns their size, or
@@ -179,13 +180,13 @@ impl Engine {
     /// deleted keys, also in open snapshots. Later writes replace them as usual.
     pub fn link_ssts(&self, source: &Engine, cf: Cf, start: &[u8], end: &[u8]) -> Result<Option<u64>, EngineError> {
         self.before_durable_change()?;
-        match (self, source) {
+        self.change_files(cf, || match (self, source) {
             (Engine::Rocks(target), Engine::Rocks(source)) => target.link_ssts(source, cf, start, end),
             (Engine::Sim(target), Engine::Sim(source)) => target.link_ssts(source, cf, start, end),
             (Engine::Hooked(hook), _) => hook.engine().link_ssts(source, cf, start, end),
             (_, Engine::Hooked(hook)) => self.link_ssts(&hook.engine(), cf, start, end),
             _ => Ok(Some(0)),
-        }
+        })
     }
 
     /// Makes compactions begin a new SST at each of `keys`, or a few MiB later.
@@ -200,7 +201,7 @@ impl Engine {
     /// [`Engine::erase`] is the safe way to use it.
     pub fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.delete_files_in_range(cf, start, end))
+        self.change_files(cf, || dispatch!(self, engine => engine.delete_files_in_range(cf, start, end)))
     }
 
     /// Compacts `[start, end)` of `cf` down to the bottommost level. Blocks for a long time.
@@ -296,7 +297,7 @@ impl Engine {
     /// Open snapshots keep the old state. Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
     pub fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        dispatch!(self, engine => engine.drop_sst_files(numbers))
+        self.change_files(Cf::Lock, || dispatch!(self, engine => engine.drop_sst_files(numbers)))
     }
 
     /// Flushes, stops background work and rejects further writes. The files and the lock are released with the last
@@ -333,6 +334,44 @@ impl Engine {
             }
         }
         if resurfaced.is_empty() { Ok(()) } else { delete_and_flush(&resurfaced) }
+    }
+
+    /// Returns whether an index of the locked keys lets a [`RegionView`](crate::RegionView) skip the lock CF.
+    pub fn has_lock_index(&self) -> bool {
+        self.lock_index().is_enabled()
+    }
+
+    /// Builds that index for later snapshots. It lasts until it exceeds `bytes_max`, or the lock CF changes in bulk.
+    /// Returns `false` if either happens meanwhile, or if the CF cannot be read. Blocks.
+    pub fn load_lock_index(&self, bytes_max: usize) -> bool {
+        self.load_lock_index_from(Cf::Lock, bytes_max)
+    }
+
+    /// Like [`load_lock_index`](Self::load_lock_index). Any other CF than the lock CF is an injected bug.
+    pub fn load_lock_index_from(&self, cf: Cf, bytes_max: usize) -> bool {
+        self.lock_index().load(bytes_max, || {
+            let mut iter = self.snapshot().iter(cf, b"", b"", Tier::Disk, false);
+            (0_u64..).map_while(move |number| {
+                let entry = if number == 0 { iter.first() } else { iter.next() };
+                Some(entry.transpose()?.map(|(key, _)| key.to_vec()))
+            })
+        })
+    }
+
+    /// Like [`sort_batch`](crate::sort_batch), and omits the deletions of locks that are known not to be stored. No
+    /// other write may change the batch's locks before the result is written.
+    pub fn condense(&self, batch: &EncodedBatch) -> EncodedBatch {
+        let locks = self.lock_index().view();
+        crate::sort::condense(batch, |key| locks.is_unlocked(key))
+    }
+
+    fn lock_index(&self) -> Arc<LockIndex> {
+        dispatch!(self, engine => engine.lock_index().clone())
+    }
+
+    /// Runs a call that adds or removes SSTs of `cf`.
+    fn change_files<T>(&self, cf: Cf, change: impl FnOnce() -> T) -> T {
+        if cf == Cf::Lock { self.lock_index().disable_for(change) } else { change() }
     }
 
     fn before_durable_change(&self) -> Result<(), EngineError> {

@@ -13,6 +13,8 @@ pub enum EngineIter {
     Rocks(RocksIter),
     /// An iterator of the simulated engine. Boxed, so that it does not enlarge the RocksDB variant.
     Sim(Box<SimIter>),
+    /// An iterator over a range that is known to be empty.
+    Empty,
 }
 
 /// Evaluates `$call` with `$iter` bound to the backend's iterator.
@@ -21,6 +23,7 @@ macro_rules! dispatch {
         match $self {
             EngineIter::Rocks($iter) => $call,
             EngineIter::Sim($iter) => $call,
+            EngineIter::Empty => Ok(None),
         }
     };
 }
@@ -66,6 +69,10 @@ impl EngineIter {
     /// Returns the current entry.
     #[inline]
     pub fn entry(&self) -> Option<Entry<'_>> {
-        dispatch!(self, iter => iter.entry())
+        match self {
+            EngineIter::Rocks(iter) => iter.entry(),
+            EngineIter::Sim(iter) => iter.entry(),
+            EngineIter::Empty => None,
+        }
     }
 }

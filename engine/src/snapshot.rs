@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
+use super::lock_index::LockView;
 use super::rocks::RocksSnapshot;
 use super::sim::SimSnapshot;
 use super::{EngineIter, Tier, versions_range};
@@ -23,6 +24,13 @@ impl EngineSnapshot {
         match self {
             EngineSnapshot::Rocks(snapshot) => snapshot.sequence(),
             EngineSnapshot::Sim(snapshot) => snapshot.sequence(),
+        }
+    }
+
+    pub(crate) fn locks(&self) -> &LockView {
+        match self {
+            EngineSnapshot::Rocks(snapshot) => snapshot.locks(),
+            EngineSnapshot::Sim(snapshot) => snapshot.locks(),
         }
     }
 

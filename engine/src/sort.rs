@@ -3,27 +3,36 @@
 //! Sorted memtable inserts find their path through the index in the CPU cache, and a key that a batch overwrites many
 //! times is inserted only once.
 
+use mvcc::Cf;
+
 use super::{BatchOp, EncodedBatch};
 
 /// Returns an equivalent batch with each CF's keys sorted and only the last operation on each key. No operation moves
 /// across a range deletion. Costs a sort and a copy.
 pub fn sort_batch(batch: &EncodedBatch) -> EncodedBatch {
-    let mut ordered = EncodedBatch::new();
+    condense(batch, |_| false)
+}
+
+/// Like [`sort_batch`], and omits the deletion of a lock if its key `is_unlocked` before the batch.
+pub fn condense(batch: &EncodedBatch, is_unlocked: impl Fn(&[u8]) -> bool) -> EncodedBatch {
+    let mut ordered = EncodedBatch::with_capacity(batch.encoded().len());
     let mut cfs: [Vec<BatchOp<'_>>; 4] = Default::default();
     for op in batch.ops() {
         if matches!(op, BatchOp::DeleteRange(..)) {
-            cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops));
+            cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops, |_| false));
             ordered.add(op);
         } else {
             cfs[op.cf_and_key().0.index()].push(op);
         }
     }
-    cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops));
+    // The operations before a range deletion may have stored the lock.
+    let is_whole = ordered.is_empty();
+    cfs.iter_mut().for_each(|ops| add_ordered(&mut ordered, ops, |key| is_whole && is_unlocked(key)));
     ordered
 }
 
 /// Drains the operations of one CF into `ordered`.
-fn add_ordered<'a>(ordered: &mut EncodedBatch, ops: &mut Vec<BatchOp<'a>>) {
+fn add_ordered<'a>(ordered: &mut EncodedBatch, ops: &mut Vec<BatchOp<'a>>, is_unlocked: impl Fn(&[u8]) -> bool) {
     let key = |op: &BatchOp<'a>| op.cf_and_key().1;
     let Some(first) = ops.first().map(key) else { return };
     let shared = ops.iter().fold(first.len(), |len, op| shared_len(&first[..len], key(op)));
@@ -31,7 +40,12 @@ fn add_ordered<'a>(ordered: &mut EncodedBatch, ops: &mut Vec<BatchOp<'a>>) {
     let mut order: Vec<_> = ops.iter().map(|op| SortKey::new(&key(op)[shared..])).zip(0..).collect();
     order.sort_unstable();
     for &(_, index) in order.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last) {
-        ordered.add(ops[index]);
+        match ops[index] {
+            BatchOp::Delete(Cf::Lock, key) if is_unlocked(key) => {
+                base::rare::reached("lock never stored on a follower")
+            }
+            op => ordered.add(op),
+        }
     }
     ops.clear();
 }

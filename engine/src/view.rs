@@ -63,7 +63,10 @@ impl ReadView for RegionView {
     type Cursor = RegionCursor;
 
     fn get(&self, cf: Cf, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
-        with_data_key(key, |key| self.snapshot.get(cf, key, self.tier))
+        with_data_key(key, |key| match cf {
+            Cf::Lock if self.snapshot.locks().is_unlocked(key) => Ok(None),
+            _ => self.snapshot.get(cf, key, self.tier),
+        })
     }
 
     fn cursor(&self, cf: Cf, lower: &[u8], upper: &[u8]) -> Result<Self::Cursor, ReadError> {
@@ -77,7 +80,10 @@ impl ReadView for RegionView {
         if upper < lower {
             upper.clone_from(&lower);
         }
-        let iter = self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache);
+        let iter = match cf {
+            Cf::Lock if self.snapshot.locks().is_range_unlocked(&lower, &upper) => EngineIter::Empty,
+            _ => self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache),
+        };
         Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned })
     }
 

@@ -39,6 +39,7 @@ use mvcc::Cf;
 use rocksdb::properties as property;
 use rocksdb::{ErrorKind, FlushOptions, Range, WriteOptions};
 
+use super::lock_index::LockIndex;
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, IngestMode, Tier, TtlFilter,
     WriteError, WriteMode,
@@ -72,6 +73,7 @@ pub struct RocksEngine {
 }
 
 struct Shared {
+    lock_index: Arc<LockIndex>,
     core_writes: WriteOptions,
     blocking_writes: WriteOptions,
     /// Number of blocking calls in progress that would delay a core's write.
@@ -141,6 +143,7 @@ impl RocksEngine {
         blocking_writes.disable_wal(true);
         let engine = RocksEngine {
             shared: Arc::new(Shared {
+                lock_index: Arc::default(),
                 core_writes,
                 blocking_writes,
                 blocking_calls: AtomicU32::new(0),
@@ -270,7 +273,7 @@ impl RocksEngine {
     }
 
     pub(crate) fn snapshot(&self) -> RocksSnapshot {
-        RocksSnapshot::new(self.handle())
+        RocksSnapshot::new(self.lock_index().view(), self.handle())
     }
 
     pub(crate) fn get(&self, cf: Cf, key: &[u8], tier: Tier) -> GetResult {
@@ -393,6 +396,10 @@ impl RocksEngine {
             snapshots: db_property(property::NUM_SNAPSHOTS),
             last_sequence: self.last_sequence(),
         }
+    }
+
+    pub(crate) fn lock_index(&self) -> &Arc<LockIndex> {
+        &self.shared.lock_index
     }
 
     pub(crate) fn gc_context(&self) -> Arc<GcContext> {

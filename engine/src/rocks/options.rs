@@ -131,7 +131,8 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
 }
 
 /// Warnings that are normal when SSTs are linked or recompressed. The caller of a failed ingest reports its error.
-const NORMAL_WARNINGS: [&str; 5] = [
+const NORMAL_WARNINGS: [&str; 6] = [
+    "Failed to link file",
     "Failed to assign levels",
     "File ingestion handle destroyed",
     "Tail prefetch size",

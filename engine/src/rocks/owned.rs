@@ -20,6 +20,7 @@ use super::open::Opener;
 use super::repair::is_unreadable_sst;
 use super::spare::Spare;
 use super::versions_range::VersionsRange;
+use crate::lock_index::LockView;
 use crate::{CorruptionReports, Entry, GetResult, Tier, versions_range};
 
 /// Shorter values are copied out of the cache; longer ones pin their block.
@@ -28,12 +29,16 @@ const COPY_BELOW: usize = 4096;
 /// `NotCached`. Each takes about 100 ns, so a core is held for well under a millisecond.
 const SKIP_MAX: u64 = 4096;
 
+/// An iterator caches either all its blocks or none, so it is replaced after this many reads.
+const REUSES_MAX: u32 = 128;
+
 /// An open database and its CF handles.
 pub(super) struct Handle {
     cfs: [&'static ColumnFamily; 4],
     reads_page_cache: bool,
     latest_reads: GetOptions,
-    admission: Admission,
+    /// One for each CF, because a read that alternates between two would sample only one of them.
+    admission: [Admission; 4],
     corruption: Arc<CorruptionReports>,
     slow_scans: AtomicU64,
     /// Rises after each call that may add or remove SSTs without a new sequence number. Older iterators miss that.
@@ -56,7 +61,7 @@ impl Handle {
             cfs: cfs.try_into().ok()?,
             reads_page_cache: opener.options.reads_page_cache,
             latest_reads: GetOptions::default(),
-            admission: Admission::new(opener.cache.clone()),
+            admission: Cf::ALL.map(|_| Admission::new(opener.cache.clone())),
             corruption: opener.corruption.clone(),
             slow_scans: AtomicU64::new(0),
             sst_generation: AtomicU64::new(0),
@@ -202,6 +207,7 @@ pub struct RocksSnapshot {
 }
 
 struct OpenSnapshot {
+    locks: LockView,
     spare_versions: Spare<(DBRawIterator<'static>, Reusable)>,
     reads: GetOptions,
     snapshot: Snapshot<'static>,
@@ -209,9 +215,10 @@ struct OpenSnapshot {
 }
 
 impl RocksSnapshot {
-    pub(super) fn new(handle: Arc<Handle>) -> RocksSnapshot {
+    pub(super) fn new(locks: LockView, handle: Arc<Handle>) -> RocksSnapshot {
         RocksSnapshot {
             inner: Arc::new(OpenSnapshot {
+                locks,
                 spare_versions: Spare::default(),
                 reads: GetOptions::default(),
                 snapshot: extend_lifetime(&handle.db).snapshot(),
@@ -236,16 +243,18 @@ impl RocksSnapshot {
         let sst_generation = handle.sst_generation.load(Ordering::Acquire);
         if let Some((iter, mut reusable)) = spare
             && reusable.sst_generation == sst_generation
+            && reusable.reuses < REUSES_MAX
             // SAFETY: `iter` owns the options, and nothing else has it.
             && unsafe { reusable.range.move_to(key) }
         {
+            reusable.reuses += 1;
             handle.reused_iterators.fetch_add(1, Ordering::Relaxed);
             return Some(RocksIter { iter: ManuallyDrop::new(iter), reusable: Some(reusable), snapshot: self.clone() });
         }
-        let mut options = self.read_options(Tier::Cache, true);
+        let mut options = self.read_options(Tier::Cache, self.admits(Cf::Write, Tier::Cache));
         let range = VersionsRange::install(&mut options, key);
         let mut iter = self.iter_with(Cf::Write, options, Tier::Cache);
-        iter.reusable = Some(Reusable { sst_generation, range });
+        iter.reusable = Some(Reusable { sst_generation, range, reuses: 0 });
         Some(iter)
     }
 
@@ -257,12 +266,11 @@ impl RocksSnapshot {
         self.inner.handle.read_options(tier, fill_cache, Some(&self.inner.snapshot))
     }
 
-    /// Returns whether a read should add its blocks to the block cache. Only the default CF is sampled: after a read of
-    /// another CF, a write command soon reads the same block again.
+    /// Returns whether a read should add its blocks to the block cache. Only the CFs that hold values are sampled.
     fn admits(&self, cf: Cf, tier: Tier) -> bool {
         let handle = &self.inner.handle;
         let can_miss = tier == Tier::Disk || handle.reads_page_cache;
-        cf != Cf::Default || !can_miss || handle.admission.admits()
+        matches!(cf, Cf::Lock | Cf::Raft) || !can_miss || handle.admission[cf.index()].admits()
     }
 
     fn reads(&self, tier: Tier, fill_cache: bool) -> &ReadOptions {
@@ -272,6 +280,10 @@ impl RocksSnapshot {
 
 /// The backend of [`EngineSnapshot`](crate::EngineSnapshot), which documents these methods.
 impl RocksSnapshot {
+    pub(crate) fn locks(&self) -> &LockView {
+        &self.inner.locks
+    }
+
     pub(crate) fn sequence(&self) -> u64 {
         self.inner.snapshot.sequence_number()
     }
@@ -324,6 +336,7 @@ struct Reusable {
     /// [`Handle::sst_generation`] before the iterator was created.
     sst_generation: u64,
     range: VersionsRange,
+    reuses: u32,
 }
 
 impl Drop for RocksIter {

@@ -23,6 +23,7 @@ use base::Prng;
 use bytes::Bytes;
 use mvcc::Cf;
 
+use super::lock_index::LockIndex;
 use super::{
     CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, IngestMode,
     TableProperties, Tier, TtlFilter, WriteError, WriteMode,
@@ -131,6 +132,7 @@ pub struct SimEngine {
 
 #[derive(Debug)]
 struct Shared {
+    lock_index: Arc<LockIndex>,
     disk: SimEngineDisk,
     store: Mutex<Store>,
     gc: Arc<GcContext>,
@@ -171,7 +173,9 @@ impl SimEngine {
             Ok(())
         };
         let gc = Arc::new(GcContext::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
-        Ok(SimEngine { shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), gc }) })
+        Ok(SimEngine {
+            shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), gc, lock_index: Arc::default() }),
+        })
     }
 
     /// Simulates a process crash: unflushed data is lost, and the disk is released. All handles, snapshots and
@@ -179,7 +183,7 @@ impl SimEngine {
     pub fn kill(&self) {
         let mut store = self.shared.lock();
         if store.alive {
-            store.kill();
+            self.shared.lock_index.disable_for(|| store.kill());
             self.shared.disk.lock().in_use = false;
         }
     }
@@ -355,6 +359,10 @@ impl SimEngine {
             last_sequence: store.sequence,
             ..EngineStats::default()
         }
+    }
+
+    pub(crate) fn lock_index(&self) -> &Arc<LockIndex> {
+        &self.shared.lock_index
     }
 
     pub(crate) fn gc_context(&self) -> Arc<GcContext> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::Shared;
+use crate::lock_index::LockView;
 use crate::{Entry, GetResult, Tier};
 
 /// A snapshot of a [`super::SimEngine`].
@@ -20,6 +21,7 @@ pub struct SimSnapshot {
 struct PinnedSequence {
     shared: Arc<Shared>,
     sequence: u64,
+    locks: LockView,
 }
 
 impl Drop for PinnedSequence {
@@ -30,13 +32,18 @@ impl Drop for PinnedSequence {
 
 impl SimSnapshot {
     pub(super) fn new(shared: Arc<Shared>) -> SimSnapshot {
+        let locks = shared.lock_index.view();
         let sequence = shared.lock().open_snapshot();
-        SimSnapshot { open: Arc::new(PinnedSequence { shared, sequence }) }
+        SimSnapshot { open: Arc::new(PinnedSequence { shared, sequence, locks }) }
     }
 }
 
 /// The backend of [`EngineSnapshot`](crate::EngineSnapshot), which documents these methods.
 impl SimSnapshot {
+    pub(crate) fn locks(&self) -> &LockView {
+        &self.open.locks
+    }
+
     pub(crate) fn sequence(&self) -> u64 {
         self.open.sequence
     }

@@ -3,6 +3,7 @@
 mod differential;
 mod filters;
 mod link;
+mod lock_index;
 mod memtable;
 mod page_cache;
 mod properties;
