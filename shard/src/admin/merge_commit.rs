@@ -113,7 +113,7 @@ fn stop_source(shard: &Shard, source: RegionId, target: RegionId, commit: u64, r
     if peer.meta.applied_index + 1 < commit {
         peer.raft.handle(RaftInput::KnownCommitted { index: commit - 1 });
         ready.mark_dirty(source);
-        // Schedule a turn that applies the entries.
+        // Schedule a turn that commits the entries. The next check applies any that are delayed.
         shard.inbox.push(MergeInput::Check(source));
         return false;
     }

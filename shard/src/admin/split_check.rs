@@ -36,9 +36,9 @@ pub(super) fn measure_region(
     ttl: Option<&TtlFilter>,
     files: &[SstFile],
 ) -> Result<Measured, TaskError> {
-    let default = measure_cf(snapshot, Cf::Default, sample.default, region, config, ttl, files)?;
+    let default = measure_cf(snapshot, Cf::Default, sample.default.as_ref(), region, config, ttl, files)?;
     let lock = measure_cf(snapshot, Cf::Lock, None, region, config, None, files)?;
-    let write = measure_cf(snapshot, Cf::Write, sample.write, region, config, None, files)?;
+    let write = measure_cf(snapshot, Cf::Write, sample.write.as_ref(), region, config, None, files)?;
     let bytes = default.bytes + lock.bytes + write.bytes;
     let mut expired = 0;
     let mut total = Measured {
@@ -61,7 +61,14 @@ pub(super) fn measure_region(
             .into_iter()
             .max_by_key(|(_, cf_size)| cf_size.bytes),
     };
-    if let Some((cf, cf_size)) = source {
+    if let Some((cf, mut cf_size)) = source {
+        if cf_size.split_keys.is_empty() && cf != Cf::Lock && cf_size.bytes < bytes / 4 * 3 {
+            // Inline and long values divide the data so that no CF reaches the split size. Halve the larger one.
+            let halving = ShardConfig { region_split_bytes: cf_size.bytes.div_ceil(2), ..config.clone() };
+            let (sample, ttl) = if cf == Cf::Write { (&sample.write, None) } else { (&sample.default, ttl) };
+            cf_size = measure_cf(snapshot, cf, sample.as_ref(), region, &halving, ttl, files)?;
+            total.read_bytes += cf_size.scanned_bytes;
+        }
         let is_versioned = is_versioned(cf, transactional, config);
         let bounds = cf_size.split_keys.iter().map(|key| bound_at(key, is_versioned)).collect();
         let mut split_keys = split_keys_inside(region, bounds);
@@ -166,7 +173,7 @@ impl Sample {
 fn measure_cf(
     snapshot: &EngineSnapshot,
     cf: Cf,
-    sample: Option<CfSample>,
+    sample: Option<&CfSample>,
     region: &metapb::Region,
     config: &ShardConfig,
     ttl: Option<&TtlFilter>,
@@ -318,5 +325,21 @@ mod tests {
         }
         check("deletes", &|batch| (0..40_000).step_by(3).for_each(|number| batch.delete(Cf::Default, &key(number))));
         check("a deleted range", &|batch| batch.delete_range(Cf::Default, &key(5), &key(40_000)));
+    }
+
+    #[test]
+    fn a_region_splits_although_no_cf_reaches_the_split_size() {
+        let engine = engine::Engine::from(
+            engine::sim::SimEngine::open(&Default::default(), 1, Default::default()).expect("opens"),
+        );
+        let mut batch = engine.batch();
+        for cf in [Cf::Default, Cf::Write] {
+            (0..60).for_each(|number| batch.put_data(cf, &[number; 9], &[0]));
+        }
+        engine.write(batch, engine::WriteMode::Blocking).expect("writes");
+        let config = ShardConfig { region_split_bytes: 800, region_max_bytes: 1200, ..ShardConfig::default() };
+        let measured =
+            measure_region(&engine.snapshot(), SizeSample::default(), &Default::default(), &config, None, &[]);
+        assert_eq!(measured.expect("scans").split_keys, [[30]]);
     }
 }

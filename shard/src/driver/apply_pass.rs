@@ -32,7 +32,8 @@ use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteRespons
 use crate::raft::{LogWriter, retry_campaign};
 use crate::state::{Background, MergeInput, PeerInput, RangeChange, Shard, WRITE_PAUSE_MAX, write_cost};
 use crate::types::{
-    CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, SplitRecord, add, put_event,
+    CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, ShardFailure, SplitRecord, add,
+    put_event,
 };
 
 /// Room in a batch for the apply state of a peer.
@@ -328,18 +329,21 @@ impl<'a> ApplyPass<'a> {
         if !self.splits.is_empty() && !bugs.into_iter().any(|bug| self.shard.ctx.config.is_injected(bug)) {
             self.log.write(self.ready).await?;
         }
+        let mut has_follower = false;
         for region in &self.touched {
             if let Some(peer) = self.shard.peers.borrow_mut().get_mut(region) {
                 assert!(
                     peer.meta.applied_index <= peer.raft.committed(),
                     "region {region} applies an uncommitted entry"
                 );
+                has_follower |= !peer.is_leader();
                 peer.record_delta(&self.batch);
                 peer.meta.put_applied(&mut self.batch);
             }
         }
         let batch = std::mem::replace(&mut self.batch, self.shard.ctx.engine.batch());
         if batch.count() > 0 {
+            let batch = if has_follower { condense(&self.shard.ctx, batch) } else { batch };
             self.shard.write_engine(batch, self.write_pause_max).await?;
         }
         let now = executor::now();
@@ -393,5 +397,14 @@ impl<'a> ApplyPass<'a> {
             waiter.respond(result.map(with_times));
         }
         Ok(())
+    }
+}
+
+/// Removes the locks that a batch both takes and releases, as those of delayed entries often do.
+fn condense(ctx: &ShardContext, batch: EncodedBatch) -> EncodedBatch {
+    match () {
+        () if batch.lock_count() < 2 || write_cost(&batch) > ctx.config.entry_cut_bytes => batch,
+        () if ctx.config.is_injected(InjectedBug::FollowerKeepsStoredLock) => engine::condense(&batch, |_| true),
+        () => ctx.engine.condense(&batch),
     }
 }

@@ -40,9 +40,9 @@ use crate::maintenance::repair::{drop_dead_files, files_dropped, tick_repairs};
 use crate::migration::freeze::{FrozenPeers, unfreeze};
 use crate::migration::precopy::step_precopy;
 use crate::raft::{
-    AfterFlush, Flusher, LogWriter, activate_peer, collect_effects, final_flush, notify_persisted, resign_leaders,
-    send_persisted_messages, start_fetches, step_down_source, step_fetched, step_propose, step_raft, step_reclaim,
-    step_transfer, step_wake, tick_awake, tick_peer,
+    AfterFlush, Flusher, LogWriter, activate_peer, collect_effects, ends_delay, final_flush, notify_persisted,
+    resign_leaders, send_persisted_messages, start_fetches, step_down_source, step_fetched, step_propose, step_raft,
+    step_reclaim, step_transfer, step_wake, tick_awake, tick_peer,
 };
 use crate::read::read_index::step_read;
 use crate::snapshot::install::{finish_ingest, ingest_done, ingest_flushed, step_ingest};
@@ -175,6 +175,10 @@ impl RaftLoop {
     }
 
     async fn step(&mut self, input: Input) -> Result<(), ShardFailure> {
+        if ends_delay(&input, &self.ready) {
+            self.ready.release_delayed();
+            Box::pin(self.apply(Vec::new())).await?;
+        }
         let (shard, ready) = (&self.shard, &mut self.ready);
         match input {
             Input::Propose { region, body, replies } => {
@@ -187,6 +191,7 @@ impl RaftLoop {
             Input::Read { region, reply } => step_read(shard, region, reply, ready),
             Input::Raft(message) => step_raft(shard, &message, ready),
             Input::Tick => self.step_tick(),
+            Input::ApplyDelayed => {}
             Input::RecordVote { vote, reply } => {
                 let is_ingesting = self.gate.ingesting().is_some_and(|ingest| ingest.region() == vote.region);
                 step_vote(shard, &vote, is_ingesting, reply, ready, &self.log)?;

@@ -40,7 +40,7 @@ pub(super) trait GcSweep: Send + 'static {
 
 impl GcSweep for Sweep {
     fn step(&mut self, view: &RegionView, config: &GcConfig) -> Result<Step, ReadError> {
-        Sweep::step(self, view, config.slice_records)
+        self.step_within(view, config.slice_records, config.slice_bytes)
     }
     fn drain(&mut self) -> Vec<Modify> {
         Sweep::drain(self)
@@ -161,7 +161,9 @@ impl Sweeper {
             add(&ctx.metrics.gc_scanned_total, after.records - before.records);
             let bytes = deletes.iter().map(Modify::data_bytes).sum::<usize>() as u64;
             let (resources, io_bytes) = (&ctx.resources, after.bytes - before.bytes + bytes);
-            let charged = resources.gc_backlog.discount(io_bytes, resources.gc_io.rate());
+            // A limit must collect as many versions wherever their values are. The disk budget counts all bytes.
+            let record_bytes = io_bytes - (after.inline_bytes - before.inline_bytes);
+            let charged = resources.gc_backlog.discount(record_bytes, resources.gc_io.rate());
             let mut wait = resources.gc_io.take(executor::now(), charged);
             if outlives_peer {
                 // The injected bug also keeps the slice's deletions over the pause.

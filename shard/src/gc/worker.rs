@@ -111,7 +111,7 @@ impl GcWorker {
     /// Sweeps `region` if it is still due, and replaces its garbage estimate with the sweep's. A large region
     /// without an estimate only gets one, and may be due in the next round.
     async fn collect_region(&self, region: RegionId, safe_points: &SafePoints) -> Result<(), TaskError> {
-        let (range, row_bytes, is_estimated) = {
+        let (range, row_bytes, records, is_estimated) = {
             let mut peers = self.shard.peers.borrow_mut();
             let Some(peer) = peers.get_mut(&region).filter(|peer| due_bytes(&self.shard, peer, safe_points).is_some())
             else {
@@ -120,10 +120,12 @@ impl GcWorker {
             let is_estimated = needs_estimate(&self.shard, &peer.meta);
             peer.activity.garbage.skipped.set(0);
             (peer.meta.stats.garbage, peer.meta.stats.is_sweeping) = (Some(GarbageForecast::default()), true);
-            (peer.meta.region.clone(), peer.meta.row_bytes(), is_estimated)
+            (peer.meta.region.clone(), peer.meta.row_bytes(), peer.meta.stats.write_records, is_estimated)
         };
         let (start, end) = (&range.start_key, &range.end_key);
         let safe_point = safe_points.for_range(start, end);
+        let (scanned, mut dropped) = (&self.shard.ctx.metrics.gc_scanned_total, 0);
+        let expected = scanned.get() + records;
         let swept = async {
             if is_estimated && let Some(forecast) = estimate(&self.shard, region, safe_point).await {
                 return Ok(Some(forecast));
@@ -131,6 +133,7 @@ impl GcWorker {
             let txn =
                 |from: &[u8]| Sweep::new(self.sweep_point(safe_point), from, end).with_long_value_bytes(row_bytes);
             let Some(mut forecast) = self.sweeper.sweep(&range, safe_point, start, txn).await? else { return Ok(None) };
+            dropped = expected.saturating_sub(scanned.get());
             if self.shard.ctx.config.versioned_raw_keys {
                 let raw = |from: &[u8]| RawSweep::new(safe_point, from, end);
                 let Some(raw) = self.sweeper.sweep(&range, safe_point, start, raw).await? else { return Ok(None) };
@@ -145,6 +148,8 @@ impl GcWorker {
         {
             let stats = &mut state.meta.stats;
             stats.is_sweeping = false;
+            // Nothing else shows that compactions have removed records.
+            stats.drift_bytes = stats.drift_bytes.max(dropped.saturating_mul(row_bytes));
             match (&swept, &mut stats.garbage) {
                 (Ok(Some(forecast)), Some(written)) => {
                     written.append(forecast);

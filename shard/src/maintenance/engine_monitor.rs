@@ -7,6 +7,7 @@ use base::Instant;
 use executor::Class;
 use futures_util::FutureExt as _;
 
+use crate::maintenance::lock_index::LockIndexLoader;
 use crate::state::{Background, Shard};
 use crate::types::DiskUsage;
 
@@ -20,7 +21,9 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
     let (storage, period) = (&shard.ctx.resources.storage, shard.ctx.config.maintenance.period());
     let (mut file_bytes, mut next_flush) = (0, Instant::default());
     let (mut written_at, mut flushed_for_scans) = (executor::now(), 0);
+    let lock_index = LockIndexLoader::new();
     while !shard.run_state.is_closing() {
+        lock_index.start_if_due(&shard);
         let engine = shard.ctx.engine.clone();
         let poll = move || {
             let stats = engine.stats();

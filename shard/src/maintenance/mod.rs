@@ -3,6 +3,7 @@
 pub(crate) mod compaction;
 pub(crate) mod engine_monitor;
 pub(crate) mod gaps;
+mod lock_index;
 mod rebuild;
 pub(crate) mod recompression;
 pub(crate) mod repair;

@@ -64,7 +64,7 @@ impl EntryFilter {
             key::decode(encoded).ok()?;
             self.txn_key = Some((encoded.to_vec(), GcClassifier::new(TimeStamp(self.excluded.safe_point))));
         }
-        let record = WriteRecord::decode(&Bytes::copy_from_slice(value)).ok()?;
+        let record = WriteRecord::decode_without_value(value).ok()?;
         let is_live = self.txn_key.as_mut()?.1.classify(commit_ts, &record) == GcDecision::Keep;
         if record.has_long_value() && record.start_ts.0 <= self.excluded.safe_point && is_live == self.excluded.orphans
         {

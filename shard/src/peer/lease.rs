@@ -108,6 +108,10 @@ impl Lease {
         self.reads.pending.is_none() && self.reads.queued.is_empty() && self.reads.awaiting_apply.is_empty()
     }
 
+    pub(crate) fn awaits_apply(&self) -> bool {
+        !self.reads.awaiting_apply.is_empty()
+    }
+
     /// Frees the queues if no read is waiting.
     pub(super) fn release_memory(&mut self) {
         let is_idle = self.is_idle();
@@ -169,6 +173,9 @@ impl Lease {
     }
 }
 
+/// After a replica read, its peer applies entries without delay for this long.
+const REPLICA_READS_ACTIVE_FOR: Duration = Duration::from_secs(2);
+
 /// Releases a waiting read, with the applied index that it must observe.
 pub(crate) type ReadReply = oneshot::Sender<Result<u64, RegionError>>;
 
@@ -215,6 +222,16 @@ impl PeerState {
     /// Returns whether this leader is not merging, and has applied all of its proposals other than data writes.
     pub(crate) fn is_settled(&self) -> bool {
         self.lease.last_admin.as_deref() <= Some(&(self.role.term, self.meta.applied_index)) && !self.is_merging()
+    }
+
+    /// Records a replica read or a stale read.
+    pub(crate) fn record_replica_read(&self) {
+        self.reads.active_until.set(executor::now() + REPLICA_READS_ACTIVE_FOR);
+    }
+
+    /// Returns whether a read waits for this follower, or another one is likely.
+    pub(crate) fn has_replica_reads(&self) -> bool {
+        !self.lease.is_idle() || executor::now() < self.reads.active_until.get()
     }
 
     /// Extends the lease as far as promises support it. Returns whether they support it now.

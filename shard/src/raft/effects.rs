@@ -8,6 +8,7 @@ use raftlog::{HardState, Record};
 use raftstore::{Effect, Input as RaftInput, RejectReason};
 
 use crate::peer::{PeerState, Phase, WriteResponse};
+use crate::raft::delayed_apply::queue_committed;
 use crate::raft::log_writer::LogWriter;
 use crate::state::{PeerInput, Shard, wake};
 use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, ShardEvent, add, decode_entries, log_entry};
@@ -47,7 +48,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
             }
             ready.add_persisted(region, number);
         }
-        Effect::Apply(entries) => ready.add_committed(region, entries),
+        Effect::Apply(entries) => queue_committed(shard, peer, entries, ready),
         Effect::Rejected { id, reason } => {
             let error = rejection(peer, reason);
             if !peer.read_rejected(id, &error)
@@ -57,6 +58,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
             }
         }
         Effect::Role(role) => {
+            ready.release_delayed_of(region);
             let leader = role.leader.map(|leader| leader.0);
             let changed = peer.role.term != role.term || peer.role.leader != leader;
             let (was_leader, is_leader) = (peer.is_leader(), leader == Some(peer.meta.peer.id));

@@ -1,6 +1,7 @@
 //! Raft for the peers of a shard: messages, effects, log writes, flushes and leadership.
 
 pub(crate) mod campaign;
+mod delayed_apply;
 pub(crate) mod effects;
 pub(crate) mod entry_cache;
 pub(crate) mod flush;
@@ -19,6 +20,7 @@ pub use transfer_leader::{
 };
 
 pub(crate) use campaign::{activate_peer, retry_campaign};
+pub(crate) use delayed_apply::ends_delay;
 pub(crate) use effects::{collect_effects, notify_persisted, send_persisted_messages, start_fetches, step_fetched};
 pub(crate) use flush::{AfterFlush, Flusher, final_flush, retry_on_no_space};
 pub(crate) use hibernation::{queue_recovered, step_wake, tick_awake};

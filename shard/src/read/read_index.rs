@@ -67,6 +67,9 @@ pub(crate) async fn wait_applied(shard: &Shard, region: RegionId, index: u64) ->
         if shard.readable_index(peer) >= index {
             return Ok(());
         }
+        if !peer.lease.awaits_apply() {
+            shard.inbox.push(Input::ApplyDelayed);
+        }
         peer.lease.await_apply(index, reply);
     }
     match executor::timeout(READ_INDEX_TIMEOUT, receiver).await {

@@ -108,5 +108,6 @@ fn start_replica_read(
         // The peer was replaced after it requested the read index.
         return Err(RegionError::StaleCommand);
     }
+    peer.record_replica_read();
     Ok(shard.start_read(peer, context))
 }

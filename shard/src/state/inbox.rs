@@ -249,6 +249,7 @@ fn is_write(input: &Input) -> bool {
 /// Returns whether `input` may be stepped while the log lacks some entries of the turn.
 fn is_routine(input: &Input) -> bool {
     is_write(input)
+        || matches!(input, Input::ApplyDelayed)
         || matches!(input, Input::Raft(_) | Input::Tick | Input::Read { .. } | Input::Barrier { .. } | Input::Stats(_))
         || matches!(input, Input::Peer(PeerInput::Wake(_) | PeerInput::Unreachable { .. } | PeerInput::Fetched { .. }))
 }
@@ -259,7 +260,7 @@ fn is_replication(input: &Input) -> bool {
     has_type(input, &[MessageType::MsgAppend, MessageType::MsgAppendResponse])
 }
 
-fn has_type(input: &Input, types: &[MessageType]) -> bool {
+pub(crate) fn has_type(input: &Input, types: &[MessageType]) -> bool {
     /// The field of `eraftpb.Message` with its type.
     const TYPE: u32 = 1;
     let Input::Raft(envelope) = input else { return false };

@@ -26,6 +26,8 @@ pub(crate) enum Input {
     Raft(Box<raft_serverpb::RaftMessage>),
     /// Advances Raft's clock.
     Tick,
+    /// Applies the entries that followers have delayed.
+    ApplyDelayed,
     /// Persists the vote of an uninitialized peer.
     RecordVote { vote: UninitializedVote, reply: oneshot::Sender<bool> },
     /// The log accepts no more records.

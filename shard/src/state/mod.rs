@@ -30,6 +30,7 @@ pub(crate) mod write;
 
 pub(crate) use check_lists::{Check, check_peers, check_peers_in_slices};
 pub(crate) use corrupt_files::{CorruptFile, EngineRange};
+pub(crate) use inbox::has_type;
 pub(crate) use input::{
     Departure, EngineInput, EventReply, ImportId, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput,
     Rebuild, StatsInput, UninitializedVote,

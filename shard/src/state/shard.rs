@@ -150,6 +150,13 @@ impl Shard {
         }
     }
 
+    /// Takes a [`read`](Self::read) that has served no request out of the load. No await may lie between the two.
+    pub fn forget_read(&self, region: RegionId) {
+        if let Some(peer) = self.peers.borrow().get(&region) {
+            peer.activity.load.forget_read();
+        }
+    }
+
     /// Records the key `start` of a sampled read, or its range up to `end`. Both are encoded like region bounds.
     pub fn sample_read(&self, region: RegionId, start: &[u8], end: Option<&[u8]>) {
         let range = |end: &[u8]| Sample { start: start.to_vec(), end: end.to_vec() };

@@ -75,6 +75,15 @@ pub struct ShardConfig {
     /// larger write would block the core for milliseconds.
     #[default(256 << 10)]
     pub entry_cut_bytes: usize,
+    /// The longest value that a 1PC stores in its write record (`basalt.inline-value-size`).
+    #[default(4 << 10)]
+    pub inline_value_bytes: usize,
+    /// Committed writes that followers gather before they apply them.
+    #[default(64 << 10)]
+    pub delayed_apply_bytes: usize,
+    /// The memory of the engine's index of locked keys. With more locks, reads search the lock CF.
+    #[default(1 << 20)]
+    pub lock_index_bytes: usize,
     /// Work on more keys than this runs in the blocking pool, or in slices.
     #[default(1024)]
     pub keys_on_core_max: usize,

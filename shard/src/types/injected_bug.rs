@@ -23,6 +23,8 @@ pub enum InjectedBug {
     LinkedSstsNotCompared,
     /// The engine does not record that it may be ahead of the log.
     UnloggedApplyNotMarked,
+    /// A follower applies an urgent entry before its delayed ones.
+    DelayedEntriesOvertaken,
     /// A removed shard takes its tombstones along.
     RemovedShardLosesTombstones,
     /// A lease counts from the arrival of the beacon that confirms its promises.
@@ -109,6 +111,14 @@ pub enum InjectedBug {
     TxnReadWithoutReadIndex,
     /// Transactional commands take no latches.
     TxnNoLatches,
+    /// The index of locked keys is loaded without the stored locks.
+    LockIndexMissesStoredLocks,
+    /// A follower omits the deletion of a lock although an earlier batch has stored it.
+    FollowerKeepsStoredLock,
+    /// A get in a group does not check the memory locks.
+    GroupedGetSkipsMemoryLocks,
+    /// A 1PC stores an inline value neither in its record nor in the default CF.
+    InlineValueDropped,
     /// A new leader does not sync `max_ts` with PD before it picks commit timestamps.
     MaxTsNotSynced,
     /// Async commit ignores `max_ts` when it picks a timestamp.

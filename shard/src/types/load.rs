@@ -131,6 +131,10 @@ impl LoadCounter {
         self.is_sample_due()
     }
 
+    pub(crate) fn forget_read(&self) {
+        self.update(|load| load.reads = load.reads.saturating_sub(1));
+    }
+
     /// Counts reads that shared another read's snapshot.
     pub(crate) fn count_shared_reads(&self, reads: u64) {
         self.update(|load| load.reads += reads);

@@ -10,6 +10,7 @@ base::metrics! {
         Counter turns_total "Turns that had at least one input.";
         Counter proposals_total "Entries proposed.";
         Counter applied_total "Entries applied.";
+        Counter applies_delayed_total "Entries that followers have gathered, to apply them together.";
         Counter log_commits_total "Log commits, each one durable write.";
         Counter log_waits_total "Log writes that waited for the node's budget of writes.";
         Counter log_overtakes_total "Turns in which leaders applied committed entries ahead of a slow log write.";

@@ -1,6 +1,6 @@
 //! The work of one turn of the Raft loop, gathered from all peers of the shard.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::{PeerId, RegionId, StoreId};
 use futures_channel::oneshot;
@@ -23,6 +23,9 @@ pub(crate) struct ReadyBatch {
     persisted: Vec<(RegionId, u64)>,
     after_log: AfterLog,
     committed: CommittedEntries,
+    /// Committed entries that may wait for later turns. They follow their region's entries in `committed`.
+    delayed: BTreeMap<RegionId, Vec<Committed>>,
+    delayed_bytes: usize,
     fetches: Vec<Fetch>,
     /// Followers that need a snapshot.
     snapshots: Vec<(RegionId, PeerId)>,
@@ -132,6 +135,33 @@ impl ReadyBatch {
         self.committed.push((region, entries));
     }
 
+    /// Keeps entries until they are released. Returns the size of all delayed entries.
+    pub(crate) fn delay(&mut self, region: RegionId, entries: Vec<Committed>) -> usize {
+        self.delayed_bytes += data_bytes(&entries);
+        self.delayed.entry(region).or_default().extend(entries);
+        self.delayed_bytes
+    }
+
+    pub(crate) fn has_delayed(&self) -> bool {
+        !self.delayed.is_empty()
+    }
+
+    pub(crate) fn is_delayed(&self, region: RegionId) -> bool {
+        self.delayed.contains_key(&region)
+    }
+
+    pub(crate) fn release_delayed(&mut self) {
+        self.committed.extend(std::mem::take(&mut self.delayed));
+        self.delayed_bytes = 0;
+    }
+
+    pub(crate) fn release_delayed_of(&mut self, region: RegionId) {
+        if let Some(entries) = self.delayed.remove(&region) {
+            self.delayed_bytes -= data_bytes(&entries);
+            self.add_committed(region, entries);
+        }
+    }
+
     pub(crate) fn has_committed(&self) -> bool {
         !self.committed.is_empty()
     }
@@ -161,6 +191,10 @@ impl ReadyBatch {
         self.snapshots.push((region, to));
     }
 
+    pub(crate) fn wants_snapshots(&self) -> bool {
+        !self.snapshots.is_empty()
+    }
+
     pub(crate) fn take_snapshots(&mut self) -> Vec<(RegionId, PeerId)> {
         std::mem::take(&mut self.snapshots)
     }
@@ -169,6 +203,10 @@ impl ReadyBatch {
     pub(crate) fn is_drained(&self) -> bool {
         self.dirty.is_empty() && self.committed.is_empty()
     }
+}
+
+fn data_bytes(entries: &[Committed]) -> usize {
+    entries.iter().map(|next| next.entry.data.len()).sum()
 }
 
 /// A log read for a lagging follower.

@@ -59,6 +59,8 @@ impl RaftLoop {
                 if shard.stall.is_stalled() || gate.is_closed() {
                     return Ok(());
                 }
+                // No tick ends the delay while the write lasts.
+                ready.release_delayed();
                 overtaker.step(shard, log.raft_log(), ready).await?;
                 next_step = Some(executor::now() + OVERTAKE_INTERVAL);
             }

@@ -71,3 +71,28 @@ fn a_large_region_of_unknown_garbage_is_swept_only_if_its_properties_show_some()
         assert_eq!(swept, if versions == 1 { (0, 0) } else { (1, 200) });
     }
 }
+
+#[test]
+fn the_size_falls_after_a_compaction_has_collected_the_garbage() {
+    let sim = Sim::new(1, SimConfig::default());
+    let node = sim.add_node("node", IpAddr::V4(Ipv4Addr::new(10, 0, 0, 1)));
+    let engine = SimEngine::open(&SimEngineDisk::new(), 1, Default::default()).expect("open the engine");
+    let run = async move {
+        let shard = start(engine.into(), ShardConfig::default(), 1).await;
+        shard::lifecycle::create_peer(&shard, region()).await.expect("create the peer");
+        executor::sleep(Duration::from_secs(3)).await;
+        for ts in (1..=1000).map(TimeStamp) {
+            let value = WriteRecord::new(WriteKind::Put, ts, Some(vec![0; 4000].into())).encode();
+            let put = Modify::Put { cf: Cf::Write, key: key::versioned(&key::encode(b"k"), ts), value };
+            shard.write(&context(), vec![put], true, None).await.expect("write");
+        }
+        executor::sleep(Duration::from_secs(100)).await;
+        shard::gc::raise_safe_point(&shard, 2000);
+        shard.ctx.engine.compact(Cf::Write, b"", b"").expect("compact");
+        executor::sleep(Duration::from_secs(100)).await;
+        assert_eq!(shard.ctx.metrics.gc_deleted_total.get(), 0);
+        shard::status::describe(&shard, CoreId(0)).regions[0].approximate_bytes
+    };
+    let size = sim.block_on(node, run, Duration::from_secs(600)).expect("no timeout");
+    assert!(size < 5000, "{size} bytes");
+}
