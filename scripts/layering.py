@@ -69,7 +69,7 @@ MODULE_ORDER = {
     "pd": "clock metrics signal slices storage config error leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import",
     "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
-    "drain log_repair survey status control dispatch shutdown startup core_main",
+    "drain upgrade log_repair survey status control dispatch shutdown startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }

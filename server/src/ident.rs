@@ -11,10 +11,13 @@ use shard::ApiMode;
 use crate::error::{IdentError, pd_error};
 use crate::{NodeConfig, NodeError, shard_dir};
 
+/// The format of a directory that may hold inline values.
+const FORMAT: u32 = 2;
+
 /// The contents of `node.json`. See docs/reference/formats.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdent {
-    /// The version of the file format, which is 1.
+    /// The version of the directory's format: 1, or 2 once the version gate has opened.
     pub format: u32,
     /// The cluster that the node belongs to.
     pub cluster_id: u64,
@@ -60,7 +63,7 @@ impl NodeIdent {
         };
         let ident: NodeIdent =
             serde_json::from_slice(&text).map_err(|error| IdentError::Unreadable(error.to_string()))?;
-        if ident.format != 1 {
+        if !(1..=FORMAT).contains(&ident.format) {
             return Err(IdentError::Unreadable(format!("unknown format {}", ident.format)).into());
         }
         Ok(Some(ident))
@@ -80,6 +83,17 @@ impl NodeIdent {
         executor::fs::write_atomic(&path, &text)
             .await
             .map_err(|source| NodeError::Io { what: format!("failed to write {}", path.display()), source })
+    }
+
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.format == FORMAT
+    }
+
+    /// Records the format that old releases refuse.
+    pub(crate) async fn upgrade(&mut self, data_dir: &Path) -> Result<(), NodeError> {
+        NodeIdent { format: FORMAT, ..self.clone() }.store(data_dir).await?;
+        self.format = FORMAT;
+        Ok(())
     }
 
     /// Checks that the cluster id matches PD's, and that the API mode matches the configuration.

@@ -38,6 +38,7 @@ mod state_file;
 mod status;
 mod survey;
 mod unsafe_recovery;
+mod upgrade;
 
 pub use compare::{CompareError, Comparer, RebuildError, Rebuilt, differences_found};
 pub use config::{

@@ -2,14 +2,14 @@
 //!
 //! An address is fetched when a local region gains a peer on that store, and again after a connection fails. The whole
 //! list is also fetched periodically, because a follower does not notice another follower's address change. Entries
-//! never expire.
+//! never expire, except those of old releases, which must not get data that they cannot read.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::StoreId;
+use base::{Instant, StoreId};
 use executor::Class;
 use proto::metapb;
 use shard::{Lookup, Reply};
@@ -20,20 +20,52 @@ use crate::error::{NodeError, pd_error};
 /// How long a lookup waits for PD if an address is cached. A later response is kept for the next lookup.
 const REFRESH_WAIT: Duration = Duration::from_millis(300);
 
+/// How long a store of an old release keeps the version gate closed after PD has last listed it. A PD that was
+/// recovered lists only the stores that have registered since.
+const UNLISTED_WAIT: Duration = Duration::from_secs(600);
+
 /// The last known address of each store.
 #[derive(Default)]
-pub(crate) struct StoreAddresses(RefCell<BTreeMap<StoreId, String>>);
+pub(crate) struct StoreAddresses {
+    known: RefCell<BTreeMap<StoreId, String>>,
+    /// The stores of releases up to 0.2.0, and when PD has last listed each.
+    old: RefCell<BTreeMap<StoreId, Instant>>,
+    excludes_old: Cell<bool>,
+}
 
 impl StoreAddresses {
     fn cached(&self, store: StoreId) -> Option<String> {
-        self.0.borrow().get(&store).cloned()
+        let is_excluded = self.excludes_old.get() && self.old.borrow().contains_key(&store);
+        self.known.borrow().get(&store).filter(|_| !is_excluded).cloned()
+    }
+
+    /// Stops connecting to stores of old releases. Only Basalt's own PD refuses them.
+    pub(crate) fn exclude_old_releases(&self) {
+        self.excludes_old.set(true);
+    }
+
+    /// Returns the stores of old releases that PD has listed lately.
+    fn recent_old_stores(&self) -> Vec<metapb::Store> {
+        let old = self.old.borrow();
+        let recent = old.iter().filter(|(_, listed)| executor::now().since(**listed) < UNLISTED_WAIT);
+        recent.map(|(id, _)| metapb::Store { id: id.0, ..Default::default() }).collect()
     }
 
     fn update(&self, store: metapb::Store) {
+        if !store.git_hash.is_empty() || store.deploy_path.is_empty() || store.state() == metapb::StoreState::Tombstone
+        {
+            self.old.borrow_mut().remove(&StoreId(store.id));
+        } else if self.old.borrow_mut().insert(StoreId(store.id), executor::now()).is_none() && self.excludes_old.get()
+        {
+            tracing::error!(
+                store = store.id,
+                "a store of an old release cannot read this node's data, and gets none; upgrade it"
+            );
+        }
         if store.state() == metapb::StoreState::Tombstone {
-            self.0.borrow_mut().remove(&StoreId(store.id));
+            self.known.borrow_mut().remove(&StoreId(store.id));
         } else if !store.address.is_empty() {
-            self.0.borrow_mut().insert(StoreId(store.id), store.address);
+            self.known.borrow_mut().insert(StoreId(store.id), store.address);
         }
     }
 
@@ -70,28 +102,19 @@ pub(crate) fn store_address(coordinator: &Coordinator, store: StoreId, lookup: L
     executor::spawn_local(Class::Raft, async move { reply.send(found.await) });
 }
 
-/// Fetches the addresses of all stores, and shuts out those that were removed.
-pub(crate) async fn fetch_all(coordinator: &Coordinator) -> Result<(), NodeError> {
+/// Fetches the addresses of all stores, and shuts out those that were removed. Returns what the version gate has seen.
+pub(crate) async fn fetch_all(coordinator: &Coordinator) -> Result<Vec<metapb::Store>, NodeError> {
     let host = coordinator.host()?;
-    let stores = coordinator.pd()?.stores().await.map_err(pd_error)?;
-    host.node.resources.version_gate.observe_stores(&stores);
-    for store in stores {
+    let mut stores = coordinator.pd()?.stores().await.map_err(pd_error)?;
+    for store in &stores {
         if store.state() == metapb::StoreState::Tombstone {
             host.node.resources.removed_stores.insert(StoreId(store.id));
         }
-        coordinator.addresses.update(store);
+        coordinator.addresses.update(store.clone());
     }
-    Ok(())
-}
-
-/// Calls [`fetch_all`] once per `period`.
-pub(crate) async fn refresh(coordinator: Rc<Coordinator>, period: Duration) {
-    loop {
-        executor::sleep(period).await;
-        if let Err(error) = fetch_all(&coordinator).await {
-            tracing::debug!(%error, "failed to refresh store addresses; using the cached ones");
-        }
-    }
+    stores.extend(coordinator.addresses.recent_old_stores());
+    host.node.resources.version_gate.observe_stores(&stores);
+    Ok(stores)
 }
 
 #[cfg(test)]
@@ -109,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn cached_address_survives_failed_and_slow_refreshes() {
+    fn cached_address_survives_failed_and_slow_refreshes_but_not_an_old_release() {
         let sim = Sim::new(1, SimConfig::default());
         let node = sim.add_node("node", "10.0.0.1".parse().expect("an address"));
         let test = async {
@@ -133,6 +156,14 @@ mod tests {
             assert_eq!(cache().find(STORE, Lookup::Fresh, late).await.as_deref(), Some("b:1"));
             executor::sleep(2 * REFRESH_WAIT).await;
             assert_eq!(addresses.cached(STORE).as_deref(), Some("c:1"), "a late response is kept");
+
+            let old = metapb::Store { deploy_path: "/data".into(), ..store_at("d:1").await.expect("a store") };
+            addresses.update(old.clone());
+            assert!(addresses.cached(STORE).is_some() && addresses.recent_old_stores().len() == 1);
+            addresses.exclude_old_releases();
+            assert_eq!(cache().find(STORE, Lookup::Fresh, ready(Some(old.clone()))).await, None);
+            addresses.update(metapb::Store { git_hash: "new".into(), ..old });
+            assert!(addresses.cached(STORE).is_some() && addresses.recent_old_stores().is_empty());
         };
         sim.block_on(node, test, Duration::from_secs(60)).expect("no lookup blocks on an unresponsive PD");
     }

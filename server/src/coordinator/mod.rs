@@ -42,7 +42,7 @@ pub(crate) struct Coordinator {
     host: OnceCell<Rc<CoreHost>>,
     is_stopping: Cell<bool>,
     merges: Merges,
-    addresses: Rc<StoreAddresses>,
+    pub(crate) addresses: Rc<StoreAddresses>,
     pub(crate) regions: LocalRegions,
     pub(crate) reports: RegionReports,
     pub(crate) flow: FlowStats,

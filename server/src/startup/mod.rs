@@ -67,7 +67,7 @@ async fn serve(
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
     crate::drain::resume_removal(node).await?;
     let starting = start(node, &coordinator, from_cores);
-    let (ident, start) = futures_util::select_biased! {
+    let (mut ident, start) = futures_util::select_biased! {
         started = starting.fuse() => started?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
@@ -79,32 +79,32 @@ async fn serve(
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
     let label = |(key, value): &(String, String)| metapb::StoreLabel { key: key.clone(), value: value.clone() };
-    let store = metapb::Store {
+    let mut store = metapb::Store {
         id: ident.store_id,
         address: address.clone(),
         status_address: status_address.clone(),
         version: ANNOUNCED_VERSION.into(),
-        git_hash: if node.config.shard.poses_as_old_release {
-            ""
-        } else {
-            concat!("basalt-", env!("CARGO_PKG_VERSION"))
-        }
-        .into(),
+        git_hash: crate::upgrade::git_hash(&ident),
         start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
         deploy_path: node.config.data_dir.display().to_string(),
         labels: node.config.labels.iter().map(label).collect(),
         ..Default::default()
     };
+    if node.config.shard.poses_as_old_release {
+        // Without a path PD admits the store at any time, as an upstream PD would.
+        (store.git_hash, store.deploy_path) = Default::default();
+    }
     let registered = retry_while_pd_is_down(async || {
         bootstrap::bootstrap(&coordinator, &store, &node.config).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
         // The node must know the removed stores before it accepts their connections.
         addresses::fetch_all(&coordinator).await
     });
-    futures_util::select_biased! {
+    let stores = futures_util::select_biased! {
         result = registered.fuse() => result?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
-    }
+    };
+    crate::upgrade::upgrade_if_due(node, &coordinator, &mut ident, &stores).await;
     let host = coordinator.host()?;
     coordinator.reports.start(&host);
     listen_to_pd(&coordinator)?;
@@ -112,9 +112,8 @@ async fn serve(
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
         spawn_background(status::serve(node.clone(), host.clone(), ident.clone(), status_listener)),
         spawn_background(balance::run_migrations(coordinator.clone())),
-        spawn_background(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.clone())),
+        spawn_background(crate::upgrade::follow_stores(node.clone(), coordinator.clone(), ident.clone(), start)),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
-        spawn_background(addresses::refresh(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(crate::pd::resource_groups::follow(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
         spawn_background(watermarks::follow(coordinator.clone(), data_dir.clone(), store.clone(), start)),
@@ -176,6 +175,9 @@ async fn start_shards(
     pd: PdClient,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let (ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
+    if ident.is_upgraded() {
+        coordinator.addresses.exclude_old_releases();
+    }
     coordinator.attach_pd(pd);
     let shared = Arc::new(NodeShared {
         cluster: ident.cluster_id.into(),

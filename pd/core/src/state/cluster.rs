@@ -173,6 +173,7 @@ impl State {
         check_engine(store)?;
         self.check_address(store)?;
         self.check_version(store)?;
+        self.check_release(store)?;
         let mut merged = metapb::Store { last_heartbeat: 0, ..store.clone() };
         match known {
             None => {
@@ -368,6 +369,17 @@ impl State {
                     store.id, store.address, other.id, other.address
                 )));
             }
+        }
+        Ok(())
+    }
+
+    /// Keeps the nodes' version gate from closing again. Releases up to 0.2.0 register a path but no `git_hash`.
+    fn check_release(&self, store: &metapb::Store) -> Result<(), ClusterError> {
+        let is_old = |store: &metapb::Store| store.git_hash.is_empty() && !store.deploy_path.is_empty();
+        let live = || self.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
+        if is_old(store) && !live().any(|other| is_old(&other)) && live().any(|other| !other.git_hash.is_empty()) {
+            let why = "all stores are newer than release 0.2.0, which cannot read their data; upgrade this node";
+            return Err(ClusterError::Refused(why.into()));
         }
         Ok(())
     }

@@ -177,6 +177,22 @@ fn the_cluster_has_the_version_of_its_oldest_store() {
 }
 
 #[test]
+fn an_old_release_can_join_only_until_the_last_store_is_upgraded() {
+    with_pd(|pd| async move {
+        pd.bootstrap().await;
+        let is_accepted = async |id, git_hash: &str| {
+            let store = metapb::Store { git_hash: git_hash.into(), deploy_path: "/data".into(), ..store(id) };
+            pd.put_store(store).await.is_none()
+        };
+        for (id, git_hash) in [(1, ""), (3, "new"), (3, ""), (3, "new"), (1, "new")] {
+            assert!(is_accepted(id, git_hash).await, "store {id} as {git_hash:?}");
+        }
+        assert!(!is_accepted(1, "").await && !is_accepted(4, "").await);
+        assert!(is_accepted(4, "new").await);
+    });
+}
+
+#[test]
 fn legacy_split_rpcs_are_served() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
