@@ -303,6 +303,10 @@ keys! {
     /// Data block size of new SSTs, from 1 KiB to 1 MiB.
     #[key("basalt.block-size", "size_in_bytes")]
     block_size: u64 = RocksOptions::default().block_bytes as u64,
+    /// The longest value that a one-phase commit stores in its write record; from 255 bytes, as in TiKV, to 16 KiB. Such
+    /// a value needs no second lookup, but slows down scans that need only keys.
+    #[key("basalt.inline-value-size", "size")]
+    inline_value_size: u64 = ShardConfig::default().inline_value_bytes as u64,
     /// Compression of the last level: `lz4`, or `zstd` for smaller files and more CPU per cache miss.
     #[key("basalt.bottommost-compression", "choice")]
     bottommost_compression: SstCompression = SstCompression::Lz4,
@@ -393,6 +397,7 @@ keys! {
     gc_poll_interval: Duration = GcConfig::default().poll_interval,
     /// Bandwidth limit per node for the reads and deletes of GC, and again for size checks; at least 1 MiB, or 0 for no
     /// limit. Default: 32 MiB. GC exceeds the default once the garbage that is due would take more than 10 minutes to read.
+    /// Inline values that GC reads count only against the disk budget.
     #[key("basalt.gc-io-max-bytes-per-sec", "size")]
     gc_bytes_per_second: Option<u64> = None,
 }

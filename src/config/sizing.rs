@@ -321,6 +321,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
         key_bytes_max: config.key_bytes_max() as usize,
+        inline_value_bytes: config.inline_value_size as usize,
         latency_target: config.latency_target,
         slow_request_threshold: config.slow_request_threshold,
         log_writes_per_second: config.log_writes_per_second,

@@ -241,6 +241,8 @@ fn values_out_of_range_are_rejected_by_name() {
         ("basalt.compare-max-bytes-per-sec", "0"),
         ("basalt.scrub-interval", "'999ms'"),
         ("basalt.cold-compression-after", "'999ms'"),
+        ("basalt.inline-value-size", "'254B'"),
+        ("basalt.inline-value-size", "'17KiB'"),
         ("storage.flow-control.l0-files-threshold", "4"),
         ("storage.flow-control.hard-pending-compaction-bytes-limit", "'1GiB'"),
         ("rocksdb.max-background-jobs", "0"),

@@ -36,6 +36,10 @@ impl Config {
         ensure!(self.reserve_space.unwrap_or(0) <= 1 << 50, "storage.reserve-space must be at most 1024TiB");
         ensure!(self.batch_split_limit > 0, "coprocessor.batch-split-limit must not be 0");
         ensure!((1 << 10..=MIB).contains(&self.block_size), "basalt.block-size must be between 1KiB and 1MiB");
+        ensure!(
+            (255..=16 << 10).contains(&self.inline_value_size),
+            "basalt.inline-value-size must be from 255B to 16KiB"
+        );
         ensure!(self.flush_min_size >= MIB, "basalt.flush-min-size must be at least 1MiB");
         for (key, rate) in [
             ("server.snap-io-max-bytes-per-sec", self.snapshot_bytes_per_second),

@@ -32,10 +32,14 @@ impl Burst {
         self.value_bytes.get() <= VALUE_BYTES_MAX
     }
 
+    pub(super) fn may_continue(&self, now: Instant) -> bool {
+        now.since(self.started) < RUN_TIME_MAX && self.has_space()
+    }
+
     /// Calls `start` with `owner` and the current time: at once, or in a new task if the burst has reached a limit.
     pub(super) fn start<T: Clone + 'static>(&self, owner: &T, start: impl FnOnce(&T, Instant) + 'static) {
         let now = executor::now();
-        if now.since(self.started) < RUN_TIME_MAX && self.has_space() {
+        if self.may_continue(now) {
             return start(owner, now);
         }
         let owner = owner.clone();

@@ -58,10 +58,11 @@ impl TikvService {
         if let Some(rejection) = self.admission.reject(tag, &body, header, times.queued, now) {
             return RemoteResponse::Bytes(rejection);
         }
-        if tag == tag::RAW_GET
+        if matches!(tag, tag::RAW_GET | tag::GET)
             && !is_expired(&times, now)
             && let Some(get) = batch::RequestGroup::of_one(&body)
-            && let Some(Some(response)) = self.get_group(&get, |body| body, times.arrived, &Burst::new(now)).pop()
+            && let Some(Some(response)) =
+                self.get_group(tag, &get, |body| (body, times.arrived), &Burst::new(now)).pop()
         {
             return RemoteResponse::Bytes(response);
         }
@@ -181,7 +182,7 @@ type Remote = (RemoteRequest, Header);
 /// Serves requests that another core sent.
 pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<RemoteRequest>) {
     let (now, len) = (executor::now(), requests.len());
-    let (mut puts, mut gets, mut singles) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut puts, mut gets, mut txn_gets, mut singles) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for request in requests {
         if request.body.len() > SCANNED_ON_CORE_MAX {
             executor::spawn_local(Class::Foreground, serve_large(service.clone(), from, request));
@@ -192,19 +193,22 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
         let group = match request.tag {
             tag::RAW_PUT if request.times.deadline.is_none() => &mut puts,
             tag::RAW_GET if !is_expired(&request.times, now) => &mut gets,
+            tag::GET if !is_expired(&request.times, now) => &mut txn_gets,
             _ => &mut singles,
         };
         group.reserve(len - group.len());
         group.push((request, header));
     }
-    puts.retain(|put| admit_remote(service, from, put, now));
-    gets.retain(|get| admit_remote(service, from, get, now));
+    for requests in [&mut puts, &mut gets, &mut txn_gets] {
+        requests.retain(|request| admit_remote(service, from, request, now));
+    }
     let (groups, puts) = batch::group_by_context(puts, |(put, _)| Some(&put.body));
     groups.into_iter().for_each(|puts| serve_puts(service, from, puts));
     let (groups, gets) = batch::group_gets(gets, |(get, _)| Some(&get.body));
+    let (txn_groups, txn_gets) = batch::group_gets(txn_gets, |(get, _)| Some(&get.body));
     let burst = Burst::new(now);
-    groups.into_iter().for_each(|gets| serve_gets(service, from, gets, &burst));
-    for request in puts.into_iter().chain(gets) {
+    groups.into_iter().chain(txn_groups).for_each(|gets| serve_gets(service, from, gets, &burst));
+    for request in puts.into_iter().chain(gets).chain(txn_gets) {
         burst.start(service, move |service, _| serve_single(service, from, request));
     }
     for request in singles {
@@ -246,7 +250,8 @@ fn serve_puts(service: &Rc<TikvService>, from: CoreId, puts: batch::RequestGroup
 }
 
 fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup<Remote>, burst: &Burst) {
-    let responses = service.get_group(&gets, |(get, _)| &get.body, gets.requests[0].0.times.arrived, burst);
+    let (first, _) = &gets.requests[0];
+    let responses = service.get_group(first.tag, &gets, |(get, _)| (&get.body, get.times.arrived), burst);
     for (get, response) in gets.requests.into_iter().zip(responses) {
         match response {
             Some(response) => service.host.reply(from, get.0.token, RemoteResponse::Bytes(response)),

@@ -193,12 +193,16 @@ impl ConcurrencyManager {
 
     /// Checks that a client's timestamp is plausible. One far in the future would force all commits above it.
     pub(crate) async fn validate_ts(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
-        // A timestamp that does not raise `max_ts` needs no check against PD.
-        if ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts) {
+        if self.is_known_valid(ts) {
             return Ok(());
         }
         self.fetch(host, PD_TIMEOUT).await.map_err(busy)?;
         if self.is_plausible(ts) { Ok(()) } else { Err(RegionError::InvalidMaxTs(ts.0)) }
+    }
+
+    /// Returns whether `ts` needs no check against PD. One that does not raise `max_ts` never does.
+    pub(crate) fn is_known_valid(&self, ts: TimeStamp) -> bool {
+        ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts)
     }
 
     /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up

@@ -60,6 +60,7 @@ pub struct TikvService {
     pub(crate) response_quota: ResponseQuota,
     pub(crate) result_bytes_max: u64,
     pub(crate) key_bytes_max: usize,
+    pub(crate) inline_value_bytes: usize,
     pub(crate) keys_on_core_max: usize,
     pub(crate) request_quota: RequestQuota,
 }
@@ -84,6 +85,7 @@ impl TikvService {
             response_quota: ResponseQuota::new(config.response_bytes),
             result_bytes_max: config.result_bytes_max,
             key_bytes_max: config.key_bytes_max,
+            inline_value_bytes: config.inline_value_bytes,
             // Memory locks outside a batch are removed by key, so their latches must be released without a yield.
             keys_on_core_max: config.keys_on_core_max.clamp(1, shard::LATCHES_PER_SLICE),
             request_quota: RequestQuota::new(config.request_bytes),

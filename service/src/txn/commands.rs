@@ -39,7 +39,12 @@ impl Request {
             ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
                 .with_locking_txn(message.start_version)
         };
-        match self.schedule(job, move |reader| Ok(command::prewrite(reader, &message)?)).await {
+        let may_inline = self.service.host.node.resources.version_gate.allows_inline_values();
+        let inline_bytes = if may_inline { self.service.inline_value_bytes } else { 0 };
+        let work = move |reader: &Reader<'_, RegionView>| {
+            Ok(command::prewrite(reader, &message)?.with_inline_values(inline_bytes))
+        };
+        match self.schedule(job, work).await {
             // An ordinary prewrite commits nothing, so a plain retry is all that its client needs.
             Err(CommandError::Region(RegionError::Undetermined)) if !calculates_commit_ts => {
                 Err(RegionError::StaleCommand.into())

@@ -49,6 +49,16 @@ impl Request {
 pub(super) fn inject_into_plan(bug: Option<InjectedBug>, plan: &mut Plan) {
     match bug {
         Some(InjectedBug::RollbackWritesNoRecord) => drop_rollbacks(plan),
+        Some(InjectedBug::InlineValueDropped) => {
+            for change in &mut plan.changes {
+                if let Modify::Put { cf: Cf::Write, value, .. } = change
+                    && let Ok(mut record) = WriteRecord::decode(value)
+                    && record.take_inline_value().is_some()
+                {
+                    *value = record.encode();
+                }
+            }
+        }
         Some(InjectedBug::CommitDropsLastWriteRecord) => {
             let is_commit = |change: &Modify| write_kind(change).is_some_and(|kind| kind != WriteKind::Rollback);
             if plan.changes.iter().filter(|change| is_commit(change)).count() > 1

@@ -17,6 +17,7 @@ mod finish;
 mod flashback;
 mod full_disk;
 mod gc_horizon;
+mod get_group;
 mod pessimistic_lock;
 mod pipelined_dml;
 mod propose;
@@ -28,6 +29,7 @@ mod response;
 mod scheduler;
 mod stale_read;
 
+pub(super) use get_group::TxnGetGroup;
 pub(super) use replica_read::request_read_index;
 
 use base::RegionId;

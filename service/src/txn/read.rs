@@ -238,7 +238,7 @@ impl Request {
 
     /// Returns an encoded key's value from the row cache, if it fits in a response that already has `before` bytes. The
     /// caller must have checked the memory locks.
-    fn cached_value_at(
+    pub(super) fn cached_value_at(
         &self,
         read: &RegionRead,
         encoded: &Bytes,
@@ -255,7 +255,7 @@ impl Request {
         is_usable.then(|| txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), ..Default::default() })
     }
 
-    fn cache_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
+    pub(super) fn cache_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
         if let txn::Found { value: Some(value), valid_from: Some(since), .. } = found
             && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
         {

@@ -1,4 +1,4 @@
-//! Raw gets that share one snapshot.
+//! Gets that share one snapshot. [`TxnGetGroup`] serves the transactional ones.
 //!
 //! This path never waits for a lease, the disk or the memory quota. A get that must wait is served individually.
 
@@ -18,6 +18,7 @@ use crate::TikvService;
 use crate::dispatch::burst::Burst;
 use crate::raw::read::cache_row;
 use crate::request::{Request, region_view};
+use crate::txn::TxnGetGroup;
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
 use shard::read::lacks_lease;
@@ -32,18 +33,31 @@ const VALUE: u32 = 3;
 const INITIAL_CREDIT: u32 = 3;
 
 impl TikvService {
-    /// Returns each get's response in order, or `None` if it must be served individually. `get` extracts the body.
+    /// Returns each get's response in order, or `None` if it must be served individually. `get` extracts the body
+    /// and the time of arrival.
     pub(crate) fn get_group<T>(
         self: &Rc<Self>,
+        tag: u32,
         gets: &RequestGroup<T>,
-        get: impl Fn(&T) -> &Bytes,
-        arrived: Instant,
+        get: impl Fn(&T) -> (&Bytes, Instant),
         burst: &Burst,
     ) -> Vec<Option<Bytes>> {
+        let arrived = get(&gets.requests[0]).1;
+        if tag == tag::GET {
+            let may_start = burst.may_continue(executor::now());
+            let mut group = may_start.then(|| TxnGetGroup::new(self, &gets.context, arrived)).flatten();
+            let respond = |(body, arrived)| {
+                group
+                    .as_mut()
+                    .filter(|group| burst.may_continue(group.now))?
+                    .get(body, arrived, |bytes| burst.charge(bytes))
+            };
+            return gets.requests.iter().map(get).map(respond).collect();
+        }
         let Some(mut shared_read) = SharedRead::new(self, &gets.context, arrived) else {
             return vec![None; gets.requests.len()];
         };
-        let responses: Vec<_> = gets.requests.iter().map(|request| shared_read.get(get(request), burst)).collect();
+        let responses: Vec<_> = gets.requests.iter().map(|request| shared_read.get(get(request).0, burst)).collect();
         let (tracker, region) = (&shared_read.request.tracker, RegionId(shared_read.read.region.id));
         let served = responses.iter().flatten().count();
         let shared = served.saturating_sub(1) as u64;

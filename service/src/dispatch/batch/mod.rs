@@ -1,4 +1,4 @@
-//! The `BatchCommands` stream, and the grouping of raw puts into one write and of raw gets into one read.
+//! The `BatchCommands` stream, and the grouping of raw puts into one write and of gets into one read.
 //!
 //! One read of a stream, or a message from another core, brings many requests. Each needs a decoded context, region
 //! checks, a future and, for a put, a task and a proposal. This overhead costs several times more than handling the key

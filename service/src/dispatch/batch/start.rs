@@ -29,11 +29,11 @@ const LOCKS_MAX: usize = 16_384;
 /// Maximum delay of the response to `Empty`: one day, which cannot overflow a timer.
 const DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
 
-/// Takes the next commands from `intake`. Starts those for other cores, and raw puts and gets. Appends the remaining
+/// Takes the next commands from `intake`. Starts those for other cores, raw puts, and gets. Appends the remaining
 /// ones, which may take long, to `singles`.
 pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mut VecDeque<Received>, now: Instant) {
     let (host, len) = (&stream.service.host, intake.len().min(SLICE_COMMANDS));
-    let (mut puts, mut gets) = (Vec::new(), Vec::new());
+    let (mut puts, mut gets, mut txn_gets) = (Vec::new(), Vec::new(), Vec::new());
     stream.in_flight.update(|before| before + len);
     for received in std::iter::from_fn(|| intake.pop()).take(len) {
         if received.command.tag == tag::PESSIMISTIC_LOCK && !count_lock(stream, &received.command) {
@@ -50,6 +50,7 @@ pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mu
             }
             (_, tag::RAW_PUT) => &mut puts,
             (_, tag::RAW_GET) => &mut gets,
+            (_, tag::GET) => &mut txn_gets,
             _ => {
                 singles.push_back(received);
                 continue;
@@ -63,9 +64,13 @@ pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mu
     let (groups, puts) = group_by_context(puts, body_of);
     groups.into_iter().for_each(|puts| start_puts(stream, puts));
     let (groups, gets) = group_gets(gets, body_of);
+    let (txn_groups, txn_gets) = group_gets(txn_gets, body_of);
     let burst = Burst::new(now);
-    groups.into_iter().for_each(|gets| start_gets(stream, gets, &burst));
-    puts.into_iter().chain(gets).for_each(|received| burst.start(stream, |stream, _| start_local(stream, received)));
+    groups.into_iter().chain(txn_groups).for_each(|gets| start_gets(stream, gets, &burst));
+    puts.into_iter()
+        .chain(gets)
+        .chain(txn_gets)
+        .for_each(|received| burst.start(stream, |stream, _| start_local(stream, received)));
 }
 
 /// Starts one of the `singles` of [`start_slice`].
@@ -170,12 +175,13 @@ fn start_puts(stream: &Rc<Stream>, puts: RequestGroup<Received>) {
     });
 }
 
-/// Serves raw gets on this core from one snapshot, and the remaining ones individually.
+/// Serves gets of one kind on this core from one snapshot, and the remaining ones individually.
 fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Received>, burst: &Burst) {
-    let responses = stream.service.get_group(&gets, |get| &get.command.body, gets.requests[0].arrived, burst);
+    let tag = gets.requests[0].command.tag;
+    let responses = stream.service.get_group(tag, &gets, |get| (&get.command.body, get.arrived), burst);
     for (get, response) in gets.requests.into_iter().zip(responses) {
         match response {
-            Some(response) => stream.respond(get.command.id, tag::RAW_GET, response),
+            Some(response) => stream.respond(get.command.id, tag, response),
             None => burst.start(stream, |stream, _| start_local(stream, get)),
         }
     }

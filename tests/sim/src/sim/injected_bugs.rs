@@ -64,7 +64,9 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::LeaderDiverges
         | Bug::RemovedPeerNotDestroyed => (3, Focus::Membership),
         Bug::ImportSkipsLostFile | Bug::ImportUnconfirmed => (3, Focus::Any),
-        Bug::TxnReadWithoutReadIndex => (3, Focus::Leaders),
+        Bug::TxnReadWithoutReadIndex | Bug::FollowerKeepsStoredLock | Bug::DelayedEntriesOvertaken => {
+            (3, Focus::Leaders)
+        }
         _ => (1, Focus::Any),
     };
     let merges = bug == Bug::MergeWithoutCatchUp;

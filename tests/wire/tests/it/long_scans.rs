@@ -40,7 +40,7 @@ async fn commit_all(node: &Node, start_version: u64, value: impl Fn(kv::KvPair) 
 
 #[test]
 fn transactional_scans_read_long_values_without_point_reads() {
-    with_node(1, "", async |node| {
+    with_node(1, "basalt.inline-value-size = '255B'", async |node| {
         let overwritten = commit_all(node, 10, |_| vec![0; 1000].into()).await;
         let version = commit_all(node, overwritten + 1, |pair| pair.value).await;
         let context = Some(node.context(b"key").await);

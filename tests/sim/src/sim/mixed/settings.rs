@@ -109,4 +109,7 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.log_latency_window = Duration::from_millis(pick(prng, [100, 1000]));
     shard.sampled_region_bytes = pick(prng, [1000, 64 << 20]);
     shard.background_bytes_per_second = pick(prng, [0, 0, 1 << 20]);
+    shard.inline_value_bytes = pick(prng, [255, 4096, 4096]);
+    shard.delayed_apply_bytes = pick(prng, [0, 1000, 64 << 10]);
+    shard.lock_index_bytes = pick(prng, [500, 1 << 20, 1 << 20]);
 }

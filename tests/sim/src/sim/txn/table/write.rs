@@ -39,15 +39,42 @@ impl Table {
             let value = changes[key].clone().unwrap_or_default();
             kv::Mutation { op: op.into(), key: key.clone(), value, ..Default::default() }
         };
-        if self.prewrite(start_ts, &keys, mutation).await.is_err() {
-            return self.finish(start_ts, None, &keys).await;
-        }
-        let commit_ts = self.timestamp().await;
-        self.finish(start_ts, Some(commit_ts), &keys).await;
+        let is_one_phase =
+            self.client.one_in(2) && self.client.group_by_region(&keys).await.is_ok_and(|groups| groups.len() == 1);
+        let commit_ts = if is_one_phase {
+            self.commit_in_one_phase(start_ts, keys.iter().map(mutation).collect()).await
+        } else {
+            let is_prewritten = self.prewrite(start_ts, &keys, mutation).await.is_ok();
+            let commit_ts = if is_prewritten { Some(self.timestamp().await) } else { None };
+            self.finish(start_ts, commit_ts, &keys).await;
+            commit_ts
+        };
+        let Some(commit_ts) = commit_ts else { return };
         count(&self.history.acknowledged);
         changes
             .into_iter()
             .for_each(|(key, value)| self.rows.borrow_mut().record(key, commit_ts, [value].into(), true));
+    }
+
+    /// Returns the commit timestamp, or `None` after a rollback.
+    async fn commit_in_one_phase(&self, start_version: u64, mutations: Vec<kv::Mutation>) -> Option<u64> {
+        let key = mutations[0].key.clone();
+        let request = kv::PrewriteRequest {
+            mutations,
+            primary_lock: key.clone(),
+            start_version,
+            try_one_pc: true,
+            ..Default::default()
+        };
+        // The cleanup finds the outcome, with or without a response.
+        drop(self.client.send_once(&key, &request, None, false).await);
+        let cleanup = kv::CleanupRequest { key: key.clone(), start_version, ..Default::default() };
+        let response =
+            self.retry("finish a 1PC", async || self.client.send_once(&key, &cleanup, None, false).await).await;
+        assert_eq!(response.error, None, "transaction {start_version} has no outcome");
+        // The table's next change must have a later timestamp.
+        while self.timestamp().await < response.commit_version {}
+        Some(response.commit_version).filter(|ts| *ts > 0)
     }
 
     async fn prewrite(

@@ -1,0 +1,145 @@
+//! Transactional gets that share their context, region checks, snapshot and iterator.
+//!
+//! This path never waits and reports no error. A get that needs either is served individually.
+
+use std::rc::Rc;
+
+use base::{Instant, RegionId};
+use bytes::Bytes;
+use engine::{RegionView, Tier};
+use mvcc::txn::{self, Found, ReadOptions, Reader, TimeStamp, key};
+use prost::Message as _;
+use proto::kvrpcpb::{Context, GetResponse};
+use proto::shallow::tag;
+use proto::shallow::wire::Fields;
+use shard::read::lacks_lease;
+use shard::{InjectedBug, RegionRead, Shard};
+
+use super::gc_horizon;
+use crate::TikvService;
+use crate::request::{Request, region_view};
+use crate::types::response::Encode as _;
+use crate::types::tracker::Tracker;
+
+/// Field numbers of `kvrpcpb.GetRequest`.
+const CONTEXT: u32 = 1;
+const KEY: u32 = 2;
+const VERSION: u32 = 3;
+
+/// Write records that one get may visit.
+const STEPS_MAX: u64 = 32;
+/// By how many the failed lookups may exceed the others before the rest of the group makes none.
+const INITIAL_CREDIT: u32 = 3;
+
+/// The state that the gets of a group share. It must not be held across an await: a memory lock could be released
+/// meanwhile, and the snapshot would lack its commit.
+pub(crate) struct TxnGetGroup {
+    request: Request,
+    context: Context,
+    options: ReadOptions,
+    shard: Rc<Shard>,
+    read: RegionRead,
+    view: RegionView,
+    credit: u32,
+    served: u64,
+    /// When the last get ended.
+    pub(crate) now: Instant,
+}
+
+impl TxnGetGroup {
+    /// Returns `None` unless the local peer is the leader and can read without waiting.
+    pub(crate) fn new(service: &Rc<TikvService>, context: &Bytes, arrived: Instant) -> Option<TxnGetGroup> {
+        let (context, now) = (Context::decode(context.clone()).ok()?, executor::now());
+        let request = Request::new(service.clone(), None, Tracker { arrived, ..Tracker::default() });
+        let shard = request.shard(&context).ok()?;
+        if context.replica_read || context.stale_read || lacks_lease(&shard, RegionId(context.region_id)) {
+            return None;
+        }
+        let read = shard.read(&context, TimeStamp::MAX).ok()?;
+        let (options, view) = (request.read_options(&context, 0), region_view(&read, Tier::Cache));
+        Some(TxnGetGroup { request, context, options, shard, read, view, credit: INITIAL_CREDIT, served: 0, now })
+    }
+
+    /// Returns the encoded response. `may_copy` is asked with the size of the value.
+    pub(crate) fn get(
+        &mut self,
+        body: &Bytes,
+        arrived: Instant,
+        may_copy: impl FnOnce(usize) -> bool,
+    ) -> Option<Bytes> {
+        self.request.tracker = Tracker { arrived, started: self.now, snapshot: self.now, ..Tracker::default() };
+        if self.request.deadline_of(&self.context).is_some_and(|deadline| self.now >= deadline) {
+            return None;
+        }
+        let found = self.find(body);
+        self.now = executor::now();
+        let (value, Request { service, tracker, .. }) = (found?.value, &mut self.request);
+        let bytes = value.as_ref().map_or(0, Bytes::len);
+        if !may_copy(bytes) || !service.response_quota.has_space(bytes) {
+            self.credit = 0;
+            return None;
+        }
+        (tracker.keys, tracker.bytes) = (value.is_some().into(), bytes as u64);
+        self.shard.record_read(RegionId(self.context.region_id), tracker.keys, tracker.bytes);
+        let (not_found, exec_details_v2) = (value.is_none(), Some(tracker.details(self.now)));
+        let response =
+            GetResponse { value: value.unwrap_or_default(), not_found, exec_details_v2, ..Default::default() };
+        self.request.observe(tag::GET, 1, self.now);
+        self.served += 1;
+        Some(self.request.service.response_quota.track(response.into_encoded()))
+    }
+
+    fn find(&mut self, body: &Bytes) -> Option<Found> {
+        let (key, ts) = parse(body)?;
+        let (concurrency, config) = (&self.request.service.concurrency, &self.shard.ctx.config);
+        self.request.check_txn(&self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
+        self.options.ts = ts;
+        if !config.is_injected(InjectedBug::ReadSkipsMaxTsUpdate) {
+            concurrency.update_max_ts(ts);
+        }
+        if !config.is_injected(InjectedBug::GroupedGetSkipsMemoryLocks) {
+            concurrency.check(&key, &self.options).ok()?;
+        }
+        let encoded = key::encode(&key);
+        self.request.check_inside(&self.read, [&encoded]).ok()?;
+        let cached = self.request.cached_value_at(&self.read, &encoded, &self.options, 0);
+        let found = cached.or_else(|| self.find_in_engine(&key, &encoded))?;
+        gc_horizon::check_read(&self.read, ts, gc_horizon::ranges_of(&[encoded])).ok()?;
+        Some(found)
+    }
+
+    fn find_in_engine(&mut self, key: &Bytes, encoded: &Bytes) -> Option<Found> {
+        self.credit = self.credit.checked_sub(1)?;
+        let reader = Reader::limited(&self.view, STEPS_MAX);
+        let found = engine::rocks::attempt(|| txn::find(&reader, key, &self.options)).0.ok()?;
+        self.credit += 2;
+        self.request.tracker.entries_visited = reader.stats().entries_visited;
+        shard::gc::record_scan(&self.shard, RegionId(self.context.region_id), reader.stats().entries_visited, 1);
+        self.request.cache_committed(&self.read, encoded, &found);
+        Some(found)
+    }
+}
+
+impl Drop for TxnGetGroup {
+    fn drop(&mut self) {
+        let Some(shared) = self.served.checked_sub(1) else {
+            return self.shard.forget_read(RegionId(self.context.region_id));
+        };
+        self.shard.record_shared_reads(RegionId(self.context.region_id), shared);
+        self.request.service.metrics.shared_reads.update(|before| before + shared);
+    }
+}
+
+/// Returns the key and the timestamp of a get, unless it is malformed or has further options.
+fn parse(body: &Bytes) -> Option<(Bytes, TimeStamp)> {
+    let (mut key, mut ts) = (&[][..], 0);
+    for field in Fields::new(body) {
+        match field.ok()? {
+            (CONTEXT, _) => {}
+            (KEY, value) => key = value.message(KEY).ok()?,
+            (VERSION, value) => ts = value.varint(VERSION).ok()?,
+            _ => return None,
+        }
+    }
+    Some((body.slice_ref(key), TimeStamp(ts)))
+}
