@@ -4,11 +4,12 @@ import json
 import subprocess
 from pathlib import Path
 
-from client import replicas
 from client.batch import ask_in_batch
 from client.calls import get, prewrite, put
 from client.patience import wait_for
 from client.protos import metapb, pdpb
+
+from client import replicas
 
 VALUES = {b"%s-%d" % (at, size): at[:1] * size for at in (b"flushed", b"logged") for size in (255, 256, 4096, 4097)}
 
