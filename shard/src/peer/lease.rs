@@ -41,6 +41,9 @@ const RESEND_TICKS: u32 = 2;
 /// Ticks after a client's read for which a leader keeps renewing its lease.
 const RENEW_TICKS: u32 = 10;
 
+/// Ticks after a replica read for which its peer applies entries without delay.
+const REPLICA_READ_TICKS: u8 = 20;
+
 /// A peer's lease, and the reads that wait for one.
 #[derive(Default)]
 pub(crate) struct Lease {
@@ -54,6 +57,8 @@ pub(crate) struct Lease {
     transfer_started: bool,
     /// Remaining ticks for which the lease is renewed ahead.
     renew_ticks: Cell<u32>,
+    /// Remaining ticks for which further replica reads are likely.
+    replica_read_ticks: Cell<u8>,
     reads: Sparse<WaitingReads>,
 }
 
@@ -100,6 +105,7 @@ impl Lease {
 
     /// Counts a tick without a read.
     pub(super) fn age(&self) {
+        self.replica_read_ticks.update(|ticks| ticks.saturating_sub(1));
         self.renew_ticks.set(self.renew_ticks.get().saturating_sub(1));
     }
 
@@ -173,9 +179,6 @@ impl Lease {
     }
 }
 
-/// After a replica read, its peer applies entries without delay for this long.
-const REPLICA_READS_ACTIVE_FOR: Duration = Duration::from_secs(2);
-
 /// Releases a waiting read, with the applied index that it must observe.
 pub(crate) type ReadReply = oneshot::Sender<Result<u64, RegionError>>;
 
@@ -226,12 +229,12 @@ impl PeerState {
 
     /// Records a replica read or a stale read.
     pub(crate) fn record_replica_read(&self) {
-        self.reads.active_until.set(executor::now() + REPLICA_READS_ACTIVE_FOR);
+        self.lease.replica_read_ticks.set(REPLICA_READ_TICKS);
     }
 
     /// Returns whether a read waits for this follower, or another one is likely.
     pub(crate) fn has_replica_reads(&self) -> bool {
-        !self.lease.is_idle() || executor::now() < self.reads.active_until.get()
+        !self.lease.is_idle() || self.lease.replica_read_ticks.get() > 0
     }
 
     /// Extends the lease as far as promises support it. Returns whether they support it now.

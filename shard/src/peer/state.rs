@@ -118,8 +118,6 @@ pub(crate) struct ReadState {
     pub(crate) resolved_ts: Option<(u64, TimeStamp)>,
     /// Counts range deletions, which remove locks without waking their waiters.
     pub(crate) range_deletions: u64,
-    /// Until when further replica reads are likely.
-    pub(super) active_until: std::cell::Cell<Instant>,
     /// The other regions that the last split produced, for EpochNotMatch responses to the pre-split epoch.
     pub(super) split_off: Box<[metapb::Region]>,
 }

@@ -34,6 +34,9 @@ async fn wait_for_change(counter: &std::cell::Cell<u64>) {
 pub(crate) async fn apply_during_log_write<S: Backend>(node: RunningNode<S>) -> Result<(), String> {
     let shard = start_follower(&node).await?;
     let metrics = &shard.ctx.metrics;
+    // With a recent read, the follower does not delay its applies.
+    let read = shard::read::read_applied(&shard, &context(&region()), 0, mvcc::txn::TimeStamp::MAX).await;
+    read.map_err(|error| error.to_string())?;
     let append = |index: u64| {
         let header = Header { epoch: region().region_epoch.unwrap_or_default(), ..Header::default() };
         let put: WriteOp = WriteOp::Put { cf: CfName::Default, key: "a".into(), value: "v".into() };
