@@ -137,7 +137,9 @@ fn transactions_are_isolated() {
     let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     assert!(sum(|report| report.committed) > 1000, "{reports:?}");
     assert!(sum(|report| report.in_doubt) > 0 && sum(|report| report.delayed_copies) > 0, "{reports:?}");
-    assert!(sum(|report| report.write_skews) > 0, "no write skew occurred: {reports:?}");
+    // Only about three runs in ten have a write skew.
+    let has_skew = sum(|report| report.write_skews) > 0 || (24..64).any(|seed| run(seed, one).write_skews > 0);
+    assert!(has_skew, "no write skew occurred: {reports:?}");
 }
 
 #[test]
