@@ -180,7 +180,7 @@ impl WriteRecord {
 #[inline]
 pub(crate) fn plain_put(stored: &[u8]) -> Option<(TimeStamp, Option<&[u8]>)> {
     let mut rest = stored.strip_prefix(&[WriteKind::Put.tag()])?;
-    let start_ts = TimeStamp(decode_varint(&mut rest).ok()?);
+    let start_ts = take_start_ts(&mut rest)?;
     match rest {
         [] => Some((start_ts, None)),
         [b'v', len, value @ ..] if value.len() == usize::from(*len) => Some((start_ts, Some(value))),
@@ -191,6 +191,19 @@ pub(crate) fn plain_put(stored: &[u8]) -> Option<(TimeStamp, Option<&[u8]>)> {
         }
         _ => None,
     }
+}
+
+/// Reads a varint. A timestamp from PD has nine bytes, whose end is found without a loop.
+#[inline(always)]
+fn take_start_ts(bytes: &mut &[u8]) -> Option<TimeStamp> {
+    const CONTINUATION_BITS: u64 = u64::from_ne_bytes([0x80; 8]);
+    if let Some((low, [high @ ..0x80, rest @ ..])) = bytes.split_first_chunk::<8>()
+        && u64::from_ne_bytes(*low) & CONTINUATION_BITS == CONTINUATION_BITS
+    {
+        *bytes = rest;
+        return Some(TimeStamp(low.iter().rfold(u64::from(*high), |ts, byte| ts << 7 | u64::from(byte & 0x7F))));
+    }
+    decode_varint(bytes).ok().map(TimeStamp)
 }
 
 fn decode(mut decoder: Decoder) -> Result<WriteRecord, DecodeError> {
@@ -213,4 +226,20 @@ fn decode(mut decoder: Decoder) -> Result<WriteRecord, DecodeError> {
         }
     }
     Ok(record)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_put_has_a_timestamp_of_any_length() {
+        for ts in (0..64).flat_map(|shift| [1 << shift, u64::MAX >> shift, 0xFEDC_BA98_7654_3210 >> shift]) {
+            for value in [None, Some(Bytes::from_static(&[0xFF; 9]))] {
+                let stored = WriteRecord::new(WriteKind::Put, TimeStamp(ts), value.clone()).encode();
+                assert_eq!(plain_put(&stored), Some((TimeStamp(ts), value.as_deref())));
+                assert_eq!(plain_put(&stored[..stored.len() - 1]), None);
+            }
+        }
+    }
 }
