@@ -5,7 +5,7 @@
 //!  index   't' table "_i" index  datum... [handle]      the ids are 8 bytes that sort like their value
 //! ```
 
-use super::datum::{decode_i64, take, take_array};
+use super::datum::{decode_i64, take};
 use crate::{Error, Result};
 
 /// The length of a row key with an integer handle.
@@ -59,12 +59,18 @@ impl<'a> TableKey<'a> {
         Ok(key)
     }
 
-    #[inline]
+    #[inline(always)]
     fn parse(key: &'a [u8], separator: [u8; 2]) -> Result<TableKey<'a>> {
-        let mut rest = key;
-        match (take_array(&mut rest), decode_i64(&mut rest), take_array(&mut rest)) {
-            (Ok([b't']), Ok(table_id), Ok(found)) if found == separator => Ok(TableKey { table_id, rest }),
-            _ => Err(Error::corrupt(format_args!("the scanned key {} is of the wrong kind", hex::encode_upper(key)))),
+        match key.split_first_chunk::<11>() {
+            Some(([b't', id @ .., first, second], rest)) if [*first, *second] == separator => {
+                Ok(TableKey { table_id: decode_i64(&mut &id[..])?, rest })
+            }
+            _ => Err(wrong_kind(key)),
         }
     }
+}
+
+#[cold]
+fn wrong_kind(key: &[u8]) -> Error {
+    Error::corrupt(format_args!("the scanned key {} is of the wrong kind", hex::encode_upper(key)))
 }

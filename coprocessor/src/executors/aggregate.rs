@@ -112,6 +112,8 @@ impl Aggregate {
                 let is_counted = |row| args.iter().all(|arg| !arg.is_null(row));
                 if count == 1 && self.args.iter().all(|arg| arg.as_constant().is_some()) {
                     counts[0] += i64::from(is_counted(0)) * groups.len() as i64;
+                } else if let [arg] = &args[..] {
+                    rows.for_each(|(row, group)| counts[group] += i64::from(!arg.is_null(row)));
                 } else {
                     rows.for_each(|(row, group)| counts[group] += i64::from(is_counted(row)));
                 }

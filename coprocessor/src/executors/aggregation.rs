@@ -10,7 +10,7 @@ use super::aggregate::Aggregate;
 use super::{Batch, Executor, build_output};
 use crate::column::Column;
 use crate::expr::{Expr, Operand};
-use crate::types::FieldType;
+use crate::types::{EvalType, FieldType};
 use crate::{EvalContext, Result};
 
 /// The approximate memory of one group's entry in a table or a column.
@@ -71,9 +71,29 @@ impl GroupTable {
     }
 }
 
+/// A [`GroupTable`] for keys of one integer, which need no encoding.
+struct IntGroupTable {
+    hasher: FixedState,
+    table: HashTable<(u32, Option<i64>)>,
+}
+
+impl IntGroupTable {
+    #[inline]
+    fn group_of(&mut self, key: Option<i64>) -> u32 {
+        let hash = self.hasher.hash_one(key);
+        if let Some((group, _)) = self.table.find(hash, |(_, stored)| *stored == key) {
+            return *group;
+        }
+        let group = self.table.len() as u32;
+        self.table.insert_unique(hash, (group, key), |(_, stored)| self.hasher.hash_one(stored));
+        group
+    }
+}
+
 enum Grouping {
     Sorted(Runs),
     Hashed(GroupTable),
+    HashedInt(IntGroupTable),
 }
 
 /// The output has the aggregates, and then the values of each group's first row. No input gives no output.
@@ -104,7 +124,12 @@ impl Aggregation {
             Grouping::Sorted(Runs::default())
         } else {
             let hasher = FixedState::with_seed(cx.prng.next_u64());
-            Grouping::Hashed(GroupTable { hasher, table: HashTable::new(), keys: Vec::new() })
+            match &group_by[..] {
+                [key] if key.eval_type() == EvalType::Int => {
+                    Grouping::HashedInt(IntGroupTable { hasher, table: HashTable::new() })
+                }
+                _ => Grouping::Hashed(GroupTable { hasher, table: HashTable::new(), keys: Vec::new() }),
+            }
         };
         let group_values = group_by.iter().map(|expr| Column::new(expr.eval_type(), 0)).collect();
         Ok(Aggregation { aggregates, group_by, grouping, group_values, groups: 0 })
@@ -120,6 +145,7 @@ impl Aggregation {
         let group_of = |row| {
             let group = match &mut self.grouping {
                 Grouping::Hashed(table) => table.group_of(&self.group_by, &values, row),
+                Grouping::HashedInt(table) => table.group_of(values[0].reader::<i64>()(row)),
                 Grouping::Sorted(runs) => {
                     self.groups as u32 + u32::from(runs.starts_run(&self.group_by, &values, row)) - 1
                 }

@@ -201,8 +201,16 @@ fn both_aggregations_with_all_aggregates() {
     let of_number = [Count, Sum, Avg, Min, Max, AggBitAnd, AggBitOr, AggBitXor, First]
         .map(|function| aggregate(function, if matches!(function, Sum | Avg) { DECIMAL } else { INT }, &[at(NUMBER)]));
     let functions = [&[aggregate(Count, INT, &[constant(Int(1))])][..], &of_number].concat();
-    let groupings: [(&[usize], bool); 6] =
-        [(&[], false), (&[], true), (&[RUN], true), (&[ID], true), (&[NAME], false), (&[NUMBER, NAME], false)];
+    let groupings: [(&[usize], bool); 8] = [
+        (&[], false),
+        (&[], true),
+        (&[RUN], true),
+        (&[ID], true),
+        (&[ID], false),
+        (&[NUMBER], false),
+        (&[NAME], false),
+        (&[NUMBER, NAME], false),
+    ];
     for case in cases() {
         for (group_by, streamed) in groupings {
             let partial = |row: &Row| -> Row {

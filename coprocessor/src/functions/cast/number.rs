@@ -54,8 +54,14 @@ fn int_as_real(call: Call) -> Result<Expr> {
 
 fn int_as_decimal(call: Call) -> Result<Expr> {
     let ((min, is_unsigned), field) = (int_source(&call)?, call.field.clone());
-    call.unary::<i64, Decimal>(move |cx, bits| {
-        fit_decimal(cx, Decimal::new(widen(bits.max(min), is_unsigned), 0), &field).map(Some)
+    // A magnitude below this needs no fitting. TiDB's implicit casts have no scale, and digits for any argument.
+    let exact_below = match (u32::try_from(field.flen), field.decimal) {
+        (Ok(digits), 0) => 10u128.saturating_pow(digits),
+        _ => 0,
+    };
+    call.unary::<i64, Decimal>(move |cx, bits| match widen(bits.max(min), is_unsigned) {
+        value if value.unsigned_abs() < exact_below => Ok(Some(Decimal::new(value, 0))),
+        value => fit_decimal(cx, Decimal::new(value, 0), &field).map(Some),
     })
 }
 
@@ -253,6 +259,10 @@ mod tests {
         for (sig, result, args, expected) in [
             (CastIntAsInt, unsigned(), &[int(-1)][..], "18446744073709551615"),
             (CastIntAsReal, double(), &[int(-3)], "-3"),
+            (CastIntAsDecimal, digits(2, 0), &[int(-99)], "-99"),
+            (CastIntAsDecimal, digits(2, 0), &[int(-100)], "-99 (warning 1690)"),
+            (CastIntAsDecimal, digits(19, 0), &[uint(u64::MAX)], "9999999999999999999 (warning 1690)"),
+            (CastIntAsDecimal, digits(65, 0), &[int(i64::MIN)], "-9223372036854775808"),
             (CastIntAsDecimal, digits(4, 2), &[int(-12)], "-12.00"),
             (CastIntAsDecimal, digits(4, 2), &[uint(u64::MAX)], "99.99 (warning 1690)"),
             (CastRealAsInt, signed(), &[real(2.5)], "2"),
