@@ -141,8 +141,11 @@ impl LockIndex {
     /// Runs `change`, after which the lock CF may have any key.
     pub(crate) fn disable_for<T>(&self, change: impl FnOnce() -> T) -> T {
         let mut state = self.lock();
-        (state.table, state.changes) = (None, state.changes + 1);
+        state.changes += 1;
+        let table = state.table.take();
+        // The core must not wait for the mutex while the keys are freed.
         drop(state);
+        drop(table);
         let result = change();
         self.lock().changes -= 1;
         result
@@ -161,9 +164,11 @@ impl LockIndex {
         }
         (state.table, state.is_loading) = (Some(empty()), true);
         drop(state);
-        let loaded = read().try_fold(empty(), |mut table, key| table.set(&key.ok()?, Status::Locked).map(|_| table));
+        let mut loaded =
+            read().try_fold(empty(), |mut table, key| table.set(&key.ok()?, Status::Locked).map(|_| table));
         let mut state = self.lock();
-        state.table = state.table.take().zip(loaded).and_then(|(changed, loaded)| changed.complete(loaded));
+        // The keys of a cancelled load are freed after the mutex is released.
+        state.table = state.table.take().and_then(|changed| changed.complete(loaded.take()?));
         state.is_loading = false;
         self.version.fetch_add(1, Ordering::Release);
         state.table.is_some()
