@@ -252,6 +252,11 @@ impl Task {
         (self.rows, self.scan.stats())
     }
 
+    /// Returns the work of the scan, in the unit of a step's `entries`.
+    pub fn work(&self) -> u64 {
+        self.scan.work()
+    }
+
     /// Returns the signature numbers of the plan's scalar functions.
     pub fn signatures(&self) -> &[i32] {
         &self.cx.signatures

@@ -38,6 +38,7 @@ pub struct RangeScan {
     key_only: bool,
     is_latest: bool,
     stats: Stats,
+    work: u64,
 }
 
 impl RangeScan {
@@ -48,7 +49,7 @@ impl RangeScan {
             ranges.reverse();
         }
         let is_latest = options.isolation == Isolation::Snapshot;
-        RangeScan { ranges: ranges.into(), options, reverse, key_only, is_latest, stats: Stats::default() }
+        RangeScan { ranges: ranges.into(), options, reverse, key_only, is_latest, stats: Stats::default(), work: 0 }
     }
 
     /// Appends the next visible pairs to `out`: about `rows` of them, from about `entries` engine entries. Every call
@@ -72,6 +73,7 @@ impl RangeScan {
     ) -> Result<(), TxnError> {
         let reader = Reader::new(view);
         let limit = SpanLimit::new(out, rows, entries);
+        let work = || reader.work() + reader.stats().seeks * SEEK_COST;
         let mut result = Ok(());
         while let Some(range) = self.ranges.front().cloned() {
             let (before, bytes_before) = (out.len(), out.bytes());
@@ -84,10 +86,11 @@ impl RangeScan {
                 out.truncate(before);
             }
             self.stats.bytes += (out.bytes() - bytes_before) as u64;
-            if result.is_err() || limit.is_reached(out, reader.work() + reader.stats().seeks * SEEK_COST) {
+            if result.is_err() || limit.is_reached(out, work()) {
                 break;
             }
         }
+        self.work += work();
         self.stats.seeks += reader.stats().seeks;
         self.stats.entries_visited += reader.stats().entries_visited;
         result
@@ -214,6 +217,11 @@ impl RangeScan {
     /// Returns whether a later timestamp would have given the same pairs: the scan met no lock and no newer version.
     pub fn is_latest(&self) -> bool {
         self.is_latest
+    }
+
+    /// Returns the work so far in entries. A seek counts as several, and so does a large record that is not returned.
+    pub fn work(&self) -> u64 {
+        self.work
     }
 
     /// Returns the statistics so far.

@@ -207,3 +207,19 @@ fn raw_scan_uses_one_cursor_for_all_its_steps() {
         }
     }
 }
+
+#[test]
+fn the_work_of_a_key_only_scan_includes_its_inline_values() {
+    let work = |value_bytes| {
+        let record = WriteRecord::new(WriteKind::Put, TimeStamp(2), Some(vec![0; value_bytes].into())).encode();
+        let version = |name| (key::versioned(&key::encode(&[name]), TimeStamp(3)), record.clone());
+        let view = View::of(Cf::Write, (0..20).map(version));
+        let all = vec![ScanRange { start: Bytes::new(), end: Bytes::new(), is_point: false }];
+        let mut scan = RangeScan::new(all, ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() }, false, true);
+        for _ in 0..2 {
+            scan.step(&view, 10, 256, &mut Pairs::default()).expect("readable");
+        }
+        scan.work()
+    };
+    assert_eq!(work(4096) - work(1), 20 * 8);
+}

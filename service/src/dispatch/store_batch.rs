@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use executor::PoolDrop;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, poll_immediate};
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use prost::Message as _;
 use proto::coprocessor as cop;
 use proto::kvrpcpb::Context;
@@ -19,9 +20,14 @@ use crate::types::response::Outcome;
 const BATCHED_TASKS_MAX: usize = 64;
 /// The same for the size of the tasks' requests, which the core encodes. Each has a copy of the plan.
 const BATCHED_BYTES_MAX: usize = 1 << 20;
+/// The tasks that are started between two yields. A small task runs to its end without yielding.
+const STARTS_PER_POLL: usize = 8;
 
 impl Request {
     pub(super) async fn coprocess(&mut self, mut message: cop::Request) -> Outcome<cop::Response> {
+        if message.tasks.is_empty() {
+            return self.coprocess_region(&Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message))).await;
+        }
         let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
         let cancellation = self.cancellation.clone();
         let (plan_bytes, mut total) = (message.data.len(), 0);
@@ -31,7 +37,7 @@ impl Request {
         });
         let message = Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message));
         // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
-        let batched = join_all(tasks.map(async |task| {
+        let batched = join_staggered(tasks.map(async |task| {
             let task_id = task.task_id;
             let body = request_of(task, &message).encode_to_vec().into();
             let call = service.call(tag::COPROCESSOR, body, arrived, deadline);
@@ -47,6 +53,24 @@ impl Request {
         response.batch_responses = batched.into_iter().flatten().take_while(fits).collect();
         Ok(response)
     }
+}
+
+/// Runs `tasks` concurrently and returns their results in order. It yields between the starts of many tasks.
+async fn join_staggered<F: Future>(tasks: impl Iterator<Item = F>) -> Vec<F::Output> {
+    let (mut running, mut results) = (FuturesOrdered::new(), Vec::new());
+    for (task, count) in tasks.zip(1..) {
+        running.push_back(task);
+        if count % STARTS_PER_POLL == 0 {
+            while let Some(Some(result)) = poll_immediate(running.next()).await {
+                results.push(result);
+            }
+            executor::yield_now().await;
+        }
+    }
+    while let Some(result) = running.next().await {
+        results.push(result);
+    }
+    results
 }
 
 /// Returns the request that a task of a store batch stands for. It uses neither paging nor TiDB's result cache.
@@ -65,4 +89,39 @@ fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResp
     let cop::Response { data, region_error, locked, other_error, exec_details_v2, .. } =
         cop::Response::decode(encoded).ok()?;
     Some(cop::StoreBatchTaskResponse { data, region_error, locked, other_error, task_id, exec_details_v2 })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use executor::sim::{Sim, SimConfig};
+
+    use super::*;
+
+    #[test]
+    fn few_tasks_start_in_one_poll() {
+        let sim = Sim::new(1, SimConfig::default());
+        let node = sim.add_node("node", [10, 0, 0, 1].into());
+        sim.start(node, 1, |_| Box::pin(std::future::pending()));
+        let run = async {
+            for count in 0..=BATCHED_TASKS_MAX {
+                let (started, mut polls) = (Cell::new(0), 0);
+                let task = async |position| {
+                    assert!(started.replace(started.get() + 1) < STARTS_PER_POLL, "{position} of {count}");
+                    position
+                };
+                let mut all = std::pin::pin!(join_staggered((0..count).map(&task)));
+                let results = std::future::poll_fn(|cx| {
+                    started.set(0);
+                    polls += 1;
+                    all.as_mut().poll(cx)
+                });
+                assert_eq!(results.await, Vec::from_iter(0..count));
+                assert_eq!(polls, 1 + count / STARTS_PER_POLL);
+            }
+        };
+        sim.block_on(node, run, Duration::from_secs(60)).expect("the test finishes");
+    }
 }

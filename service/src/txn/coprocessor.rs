@@ -24,8 +24,6 @@ const SLICES_ON_CORE: usize = 8;
 /// A task does not yield before it has read one slice, or its bytes times one more than its functions reach this. Most
 /// OLTP requests thus finish in one poll, without a task of their own.
 const SMALL_TASK_COST: u64 = 64 << 10;
-/// In that slice, a seek counts as this many entries.
-const SEEK_ENTRIES: u64 = 8;
 
 /// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
@@ -141,9 +139,9 @@ impl Request {
                 }
                 Err(error) => return Err(error.into()),
             }
-            let (_, work) = task.stats();
-            let cost = work.bytes * (1 + task.signatures().len() as u64);
-            if work.entries_visited + work.seeks * SEEK_ENTRIES >= SCAN_SLICE as u64 || cost >= SMALL_TASK_COST {
+            let (_, stats) = task.stats();
+            let cost = stats.bytes * (1 + task.signatures().len() as u64);
+            if task.work() >= SCAN_SLICE as u64 || cost >= SMALL_TASK_COST {
                 executor::yield_now().await;
             }
         }
