@@ -56,7 +56,7 @@ impl RocksSource {
                 background_jobs: sizing.background_jobs as i32,
                 reads_page_cache: true,
                 disk_budget: Arc::default(),
-                partition_above_bytes: sizing.block_cache_bytes / sizing.cores as u64,
+                partition_above_index_bytes: sizing.block_cache_bytes / sizing.cores as u64 / 16,
             },
             unix_seconds,
         }

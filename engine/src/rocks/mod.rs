@@ -171,15 +171,29 @@ impl RocksEngine {
         self.shared.opener.options.disk_budget.hurry_flushes()
     }
 
+    /// Returns whether new SSTs need partitioned indexes and filters. Blocks.
     fn is_large(&self) -> bool {
-        self.disk_bytes() >= self.shared.opener.options.partition_above_bytes
+        // Summing visits every SST, so it stops once the threshold has been reached.
+        self.shared.partitioned.lock().unwrap_or_else(PoisonError::into_inner).is_some()
+            || self.index_bytes(Cf::Default) + self.index_bytes(Cf::Write)
+                >= self.shared.opener.options.partition_above_index_bytes
     }
 
-    /// Applies [`RocksOptions::partition_above_bytes`] to flushes and compactions. Blocks.
+    /// Returns the size of the indexes and filters of a CF's SSTs. Blocks.
+    fn index_bytes(&self, cf: Cf) -> u64 {
+        let handle = self.handle();
+        let totals = handle.db().property_value_cf(handle.cf_handle(cf), property::AGGREGATED_TABLE_PROPERTIES);
+        let totals = totals.ok().flatten().unwrap_or_default();
+        let is_wanted = |field: &&str| field.starts_with("index block size") || field.starts_with("filter block size");
+        totals.split("; ").filter(is_wanted).filter_map(|field| field.rsplit('=').next()?.parse::<u64>().ok()).sum()
+    }
+
+    /// Applies [`RocksOptions::partition_above_index_bytes`] to flushes and compactions. Blocks.
     fn partition_if_large(&self) {
+        let is_large = self.is_large();
         let mut partitioned = self.shared.partitioned.lock().unwrap_or_else(PoisonError::into_inner);
         let instance = Some(self.shared.reopened.load(Ordering::Acquire));
-        if *partitioned == instance || !self.is_large() {
+        if *partitioned == instance || !is_large {
             return;
         }
         let (_guard, handle) = (self.start_blocking_call(), self.handle());

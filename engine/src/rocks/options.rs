@@ -73,10 +73,10 @@ pub struct RocksOptions {
     /// tier shows whether a block is in the block cache.
     #[default(true)]
     pub reads_page_cache: bool,
-    /// Once the SSTs exceed this size, new ones have partitioned indexes and filters. A cache miss then reads one
-    /// partition, but a hit costs more. Default 1 GiB.
-    #[default(1 << 30)]
-    pub partition_above_bytes: u64,
+    /// Once the indexes and filters of all SSTs exceed this size, new ones are partitioned. A cache miss then reads one
+    /// partition, but a hit costs more. Default 64 MiB.
+    #[default(64 << 20)]
+    pub partition_above_index_bytes: u64,
     /// The budget for the writes of flushes and compactions.
     pub disk_budget: Arc<DiskBudget>,
 }

@@ -13,8 +13,8 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 /// Returns a reopened engine whose last level has the even keys, and its cache.
-fn filled(dir: &Path, partition_above_bytes: u64, is_ingested: bool) -> (Engine, BlockCache) {
-    let options = RocksOptions { partition_above_bytes, ..RocksOptions::default() };
+fn filled(dir: &Path, partition_above_index_bytes: u64, is_ingested: bool) -> (Engine, BlockCache) {
+    let options = RocksOptions { partition_above_index_bytes, ..RocksOptions::default() };
     let open = || {
         let cache = BlockCache::new(64 << 20);
         (Engine::Rocks(RocksEngine::open(&dir.join("db"), &cache, &options).expect("opens")), cache)
@@ -51,12 +51,21 @@ fn a_filter_that_is_too_large_for_a_core_is_loaded_by_the_pool() {
 #[test]
 fn a_get_in_a_large_shard_loads_only_partitions_of_the_filter_and_the_index() {
     // The first flush takes the engine over the threshold.
-    for (threshold, is_ingested) in [(1, false), (0, true)] {
+    for (threshold, is_ingested) in [(256 << 10, false), (0, true)] {
         let dir = tempfile::tempdir().expect("a directory");
         let (engine, cache) = filled(dir.path(), threshold, is_ingested);
         assert_eq!(engine.get(Cf::Default, &key(KEYS), Tier::Disk), Ok(Some(vec![1; 20].into())));
         assert!(cache.used_bytes() < 64 << 10, "{is_ingested}: {}", cache.used_bytes());
     }
+}
+
+#[test]
+fn filters_stay_whole_while_only_the_data_exceeds_the_threshold() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (engine, cache) = filled(dir.path(), 1 << 20, false);
+    assert!(engine.disk_bytes() > 1 << 20);
+    assert_eq!(engine.get(Cf::Default, &key(KEYS), Tier::Disk), Ok(Some(vec![1; 20].into())));
+    assert!(cache.used_bytes() > 256 << 10, "{}", cache.used_bytes());
 }
 
 #[test]

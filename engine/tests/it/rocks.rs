@@ -634,7 +634,7 @@ fn prefix_filters_never_hide_a_version() {
         std::iter::successors(first, |_| copy(iter.next().expect("readable"))).collect()
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let options = RocksOptions { reads_page_cache: false, partition_above_bytes: 6 << 10, ..RocksOptions::default() };
+    let options = RocksOptions { reads_page_cache: false, partition_above_index_bytes: 400, ..RocksOptions::default() };
     let (engine, mut prng) = (open_with(dir.path(), &options).expect("opens"), base::Prng::new(5));
     let mut model = std::collections::BTreeSet::new();
     let random_version = |prng: &mut base::Prng| {

@@ -66,7 +66,7 @@ fn a_reused_iterator_reads_what_a_new_one_does() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = RocksOptions {
         reads_page_cache: false,
-        partition_above_bytes: 16 << 10,
+        partition_above_index_bytes: 1 << 10,
         block_bytes: 256,
         ..Default::default()
     };
