@@ -18,9 +18,9 @@ use super::sst_handle::{FREE_DESCRIPTORS, SstHandle as Sst};
 /// The largest block that a core reads. Copying, verifying and decompressing it takes up to about 200 µs.
 const BLOCK_BYTES_MAX: usize = 256 << 10;
 
-/// RocksDB goes on without a filter that a core refuses. One in this many refusals per SST therefore ends the attempt,
-/// so that the pool caches the block. More would be costly while the cache cannot keep it.
-const LOAD_ONE_IN: u32 = 64;
+/// RocksDB goes on without a filter that a core refuses. Attempts therefore end there until the pool has read the block.
+/// This many refusals per SST pass after that, because loads are costly while the cache cannot keep the block.
+const REFUSALS_PER_LOAD: u32 = 64;
 
 /// Bytes that one [`attempt`] may read from the page cache, or get as large values: about half a millisecond of work.
 const ATTEMPT_BYTES_MAX: usize = 1 << 20;
@@ -77,7 +77,10 @@ pub(super) fn install(options: &mut Options) {
 
 fn read_cached(sst: &Sst, offset: u64, buffer: &mut [u8]) -> bool {
     let budget = BUDGET.get();
-    if buffer.len() > BLOCK_BYTES_MAX && sst.refusals.fetch_add(1, Ordering::Relaxed).is_multiple_of(LOAD_ONE_IN) {
+    let may_pass =
+        || sst.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+    if buffer.len() > BLOCK_BYTES_MAX && !may_pass() {
+        sst.awaits_load.store(true, Ordering::Relaxed);
         BUDGET.set(budget.map(|_| 0));
     }
     let Some(sst) = sst.kept() else { return false };
@@ -126,6 +129,9 @@ unsafe extern "C" fn basalt_sst_read(sst: &Sst, offset: u64, buffer: *mut u8, le
     // SAFETY: guaranteed by the caller.
     let buffer = unsafe { scratch(buffer, len) };
     super::throttle::step();
+    if len > BLOCK_BYTES_MAX && sst.awaits_load.swap(false, Ordering::Relaxed) {
+        sst.refusals.store(REFUSALS_PER_LOAD, Ordering::Relaxed);
+    }
     // An error may start a repair, so it must occur twice.
     match sst.open().and_then(|file| file.read(offset, buffer).or_else(|_| file.read(offset, buffer))) {
         Ok(count) => count as i64,

@@ -94,6 +94,8 @@ struct Shared {
     reopened: AtomicU64,
     /// The last instance whose CFs were set to write partitioned indexes and filters.
     partitioned: Mutex<Option<u64>>,
+    /// The size of the SSTs when their indexes were last summed, and the result of `is_large`.
+    last_index_check: Mutex<Option<(u64, bool)>>,
     /// Shared by the calls that change the database; exclusive while the instance is replaced.
     instance_use: RwLock<()>,
     compaction_pause: Mutex<full_disk::CompactionPause>,
@@ -158,6 +160,7 @@ impl RocksEngine {
                 handle: RwLock::new(handle),
                 reopened: AtomicU64::new(0),
                 partitioned: Mutex::default(),
+                last_index_check: Mutex::default(),
                 instance_use: RwLock::new(()),
                 compaction_pause: Mutex::default(),
             }),
@@ -173,10 +176,16 @@ impl RocksEngine {
 
     /// Returns whether new SSTs need partitioned indexes and filters. Blocks.
     fn is_large(&self) -> bool {
-        // Summing visits every SST, so it stops once the threshold has been reached.
-        self.shared.partitioned.lock().unwrap_or_else(PoisonError::into_inner).is_some()
-            || self.index_bytes(Cf::Default) + self.index_bytes(Cf::Write)
-                >= self.shared.opener.options.partition_above_index_bytes
+        let (bytes, mut last) =
+            (self.disk_bytes(), self.shared.last_index_check.lock().unwrap_or_else(PoisonError::into_inner));
+        match *last {
+            // Summing visits every SST under RocksDB's mutex, which cores need for their snapshots.
+            Some((checked_bytes, is_large)) if bytes.abs_diff(checked_bytes) <= checked_bytes / 10 => is_large,
+            _ => {
+                let index_bytes = self.index_bytes(Cf::Default) + self.index_bytes(Cf::Write);
+                last.insert((bytes, index_bytes >= self.shared.opener.options.partition_above_index_bytes)).1
+            }
+        }
     }
 
     /// Returns the size of the indexes and filters of a CF's SSTs. Blocks.
@@ -190,10 +199,9 @@ impl RocksEngine {
 
     /// Applies [`RocksOptions::partition_above_index_bytes`] to flushes and compactions. Blocks.
     fn partition_if_large(&self) {
-        let is_large = self.is_large();
         let mut partitioned = self.shared.partitioned.lock().unwrap_or_else(PoisonError::into_inner);
         let instance = Some(self.shared.reopened.load(Ordering::Acquire));
-        if *partitioned == instance || !is_large {
+        if *partitioned == instance || !self.is_large() {
             return;
         }
         let (_guard, handle) = (self.start_blocking_call(), self.handle());

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
 use executor::BufferedFile;
@@ -25,15 +25,23 @@ pub(super) struct SstHandle {
     path: PathBuf,
     kept: OnceLock<Arc<BufferedFile>>,
     free: &'static AtomicU64,
-    /// How often a core has refused one of its blocks as too large.
+    /// How many more blocks that are too large for a core may be refused without ending the read.
     pub(super) refusals: AtomicU32,
+    /// Such a block has ended a read, and the pool has read none since.
+    pub(super) awaits_load: AtomicBool,
 }
 
 impl SstHandle {
     /// Returns a handle that takes its descriptor from `free`. Blocks.
     pub(super) fn new(path: &Path, free: &'static AtomicU64) -> io::Result<SstHandle> {
         // The path of a replaced instance no longer resolves, but its snapshots still read.
-        Ok(SstHandle { path: path.canonicalize()?, kept: OnceLock::new(), free, refusals: AtomicU32::new(0) })
+        Ok(SstHandle {
+            path: path.canonicalize()?,
+            kept: OnceLock::new(),
+            free,
+            awaits_load: AtomicBool::new(false),
+            refusals: AtomicU32::new(0),
+        })
     }
 
     /// Returns the file if it is open.

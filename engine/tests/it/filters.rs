@@ -41,7 +41,9 @@ fn a_filter_that_is_too_large_for_a_core_is_loaded_by_the_pool() {
     let reads = || with_call_counts(|calls| calls.page_cache_reads_total.get());
     let (before, mut in_pool) = (reads(), 0);
     for absent in (1..2 * KEYS).step_by(1600).map(key) {
-        let (found, _) = attempt(|| engine.get(Cf::Default, &absent, Tier::Cache));
+        // A get that fails in its group is attempted once more alone.
+        let on_core = || attempt(|| engine.get(Cf::Default, &absent, Tier::Cache)).0;
+        let found = on_core().or_else(|_| on_core());
         in_pool += u64::from(found.is_err());
         assert_eq!(found.or_else(|_| engine.get(Cf::Default, &absent, Tier::Disk)), Ok(None));
     }
