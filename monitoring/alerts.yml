@@ -186,3 +186,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The wall clock of the PD leader {{ $labels.instance }} has stepped"
+
+  - name: basalt-changes
+    rules:
+      - alert: BasaltChangeFeedLagging
+        expr: max by (cluster, instance) (basalt_cdc_lag_seconds) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A change feed on {{ $labels.instance }} is {{ $value }} s behind"
+
+      - alert: BasaltChangeFeedFailing
+        expr: |
+          sum by (cluster, instance) (
+            increase(basalt_cdc_congested_total[2m]) + increase(basalt_cdc_failures_total[2m])
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscriptions to changes on {{ $labels.instance }} keep failing"

@@ -21,6 +21,7 @@ ALLOWED: dict[str, set[str]] = {
     "diagnostics": {"proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
+    "cdc": {"base", "proto", "mvcc"},
     "coprocessor": {"base", "proto", "mvcc"},
     "engine": {"base", "executor", "mvcc"},
     "raftlog": {"base", "executor"},
@@ -29,7 +30,18 @@ ALLOWED: dict[str, set[str]] = {
     "external-storage": {"base", "proto", "executor"},
     "backup": {"base", "proto", "executor", "net", "pd-client", "client", "external-storage"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
-    "service": {"base", "proto", "executor", "net", "mvcc", "coprocessor", "engine", "external-storage", "shard"},
+    "service": {
+        "base",
+        "proto",
+        "executor",
+        "net",
+        "mvcc",
+        "cdc",
+        "coprocessor",
+        "engine",
+        "external-storage",
+        "shard",
+    },
     "server": {
         "base",
         "proto",
@@ -67,7 +79,7 @@ MODULE_ORDER = {
     "shard": "staging types peer apply state locks raft router read lifecycle gc snapshot import admin migration "
     "consistency maintenance unsafe_recovery status driver",
     "pd": "clock metrics signal slices storage config error leader grpc console http member server",
-    "service": "types state request raw txn split raft deadlock dispatch backup_file backup import",
+    "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc",
     "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
     "drain upgrade log_repair survey status control dispatch shutdown startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
@@ -86,9 +98,9 @@ FORBIDDEN = re.compile(
     r"thread_rng\(\)|rand::rng\(\)|\b(glommio|tokio)::"
 )
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
-OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/upload.rs")
+OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
-PURE_CRATES = ("base", "mvcc", "raftstore", "coprocessor", "pd/core")
+PURE_CRATES = ("base", "mvcc", "cdc", "raftstore", "coprocessor", "pd/core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
 # the Raft loop or before it starts, that replace a range themselves, or that change no data based on what they read.
 UNPLANNED = {

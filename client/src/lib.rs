@@ -5,12 +5,14 @@
 //! [`Client::retry`] repeats it from the lookup on. Every request sent this way must be safe to repeat.
 
 mod failure;
+mod feed;
 mod locks;
 mod range;
 mod retry;
 mod routing;
 
 pub use failure::{Attempt, Error, Failure, check};
+pub use feed::{Change, ChangeFeed, FeedOptions};
 pub use locks::{Extent, LockPolicy, Resolution, describe_key_error};
 pub use range::KeyRange;
 pub use retry::{Backoff, UNKNOWN_FAILURES_MAX, Walk};

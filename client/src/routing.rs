@@ -82,6 +82,15 @@ impl Client {
         }
     }
 
+    /// Returns those of the first `limit` regions of a range of stored keys that have a leader.
+    pub async fn locate_all(&self, stored: &KeyRange, limit: i32) -> Attempt<Vec<Region>> {
+        let found = self.pd.scan_with_leaders(&stored.start, &stored.end, limit).await?.regions.into_iter();
+        let led = found.filter_map(|region| region.region.zip(region.leader.filter(|leader| leader.store_id != 0)));
+        Ok(led
+            .map(|(meta, leader)| Region { range: KeyRange::new(&meta.start_key, &meta.end_key), meta, leader })
+            .collect())
+    }
+
     /// Returns the context of a request to the leader of `region` about user keys like `key`. Under API V2, TiDB's keys
     /// need a V1 request.
     pub fn context(&self, region: &Region, key: &[u8]) -> kv::Context {

@@ -111,9 +111,19 @@ impl PdClient {
         end: &[u8],
         limit: i32,
     ) -> Result<Vec<metapb::Region>, PdClientError> {
+        Ok(self.scan_with_leaders(start, end, limit).await?.region_metas)
+    }
+
+    /// Like [`scan_regions`](Self::scan_regions), with the regions' leaders.
+    pub async fn scan_with_leaders(
+        &self,
+        start: &[u8],
+        end: &[u8],
+        limit: i32,
+    ) -> Result<pdpb::ScanRegionsResponse, PdClientError> {
         let (start_key, end_key) = (start.to_vec().into(), end.to_vec().into());
         let request = pdpb::ScanRegionsRequest { header: self.0.header(), start_key, end_key, limit };
-        Ok(call!(self, scan_regions, request).await?.region_metas)
+        call!(self, scan_regions, request).await
     }
 
     /// Returns the region with this id, if PD knows it.

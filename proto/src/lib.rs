@@ -35,6 +35,8 @@ macro_rules! packages {
 packages! {
     /// The backup service, external storage and the metadata of a backup.
     backup = "backup";
+    /// Change data capture.
+    cdcpb = "cdcpb";
     /// Coprocessor requests and responses.
     coprocessor = "coprocessor";
     /// The placement of regions on cores. Basalt's own.

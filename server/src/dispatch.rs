@@ -46,7 +46,8 @@ pub(crate) fn start(
     let tikv = Forwarding::new(service.clone(), node.config.channel_config());
     let router = net::Router::new().add(Rc::new(tikv)).add(Rc::new(deadlock)).add(health.service());
     let router = service::backup::add_service(router, &service, node.backup_workers.clone());
-    let router = router.add(diagnostics::service(&node.config.data_dir));
+    let cdc = service::cdc::CdcEndpoint::new(&service, node.cdc_limits.clone());
+    let router = cdc.add_to(router).add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, host, &node.config.shard);
     let router = service::import::add_check_service(router, &service, &node.config.shard);
     let router = router.add(Rc::new(ReplicaService { node: node.clone(), host: host.clone() }));
@@ -80,6 +81,7 @@ pub(crate) fn start(
             Control::Metrics { reply } => {
                 reply.send(status::core_metrics(&handler_host, &metrics, &service, coordinator.as_deref()));
             }
+            Control::Subscribe(registration) => cdc.subscribe(registration),
             Control::Call(call) => call(&handler_host),
             Control::Routes(updates) => handler_host.update_routes(&updates),
         },

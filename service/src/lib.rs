@@ -8,10 +8,11 @@
 //! - `state` outlives it: admission control, memory locks, lock waiters, metrics. `types` encodes its response.
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
-//! [`backup`] backups, and [`import`] bulk imports.
+//! [`backup`] backups, [`import`] bulk imports, and [`cdc`] change feeds.
 
 pub mod backup;
 mod backup_file;
+pub mod cdc;
 pub mod deadlock;
 mod dispatch;
 pub mod import;

@@ -74,8 +74,10 @@ pub use state::range_plan::RangePlan;
 pub use state::read_cache::RegionRead;
 pub use state::row_cache::{KeyKind, Row};
 pub use state::shard::{Environment, Shard};
+pub use state::taps::AppliedWrite;
 pub use state::write::PendingWrite;
 pub use types::background_limit::BackgroundLimit;
+pub use types::cdc_config::CdcConfig;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
     ApiMode, BackupConfig, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,

@@ -258,6 +258,21 @@ keys! {
     #[key("backup.sst-max-size", "size")]
     backup_sst_max_size: u64 = shard::BackupConfig::default().piece_bytes,
 
+    /// Interval at which change feeds get their rows and a resolved timestamp; from 10 ms to 1 minute. A core takes at
+    /// least 50 µs for each of its subscriptions.
+    #[key("cdc.min-ts-interval", "duration")]
+    cdc_interval: Duration = shard::CdcConfig::default().interval,
+    /// Subscriptions per node that read their past changes at a time; from 1 to 1024.
+    #[key("cdc.incremental-scan-concurrency", "integer")]
+    cdc_scans: u64 = shard::CdcConfig::default().scans as u64,
+    /// Bytes of past changes that a node sends per second; at least 1 MiB, or 0 for no limit.
+    #[key("cdc.incremental-scan-speed-limit", "size")]
+    cdc_scan_bytes_per_second: u64 = shard::CdcConfig::default().scan_bytes_per_second,
+    /// Memory for subscriptions, their locks and their unsent changes; at least 16 MiB. It comes out of the budget's
+    /// reserve. Default: a sixteenth of the budget, from 16 to 512 MiB.
+    #[key("cdc.sink-memory-quota", "size")]
+    cdc_memory: Option<u64> = None,
+
     /// Lets compactions drop versions below the GC safe point, in addition to the GC worker.
     #[key("gc.enable-compaction-filter", "boolean")]
     gc_compaction_filter: bool = true,

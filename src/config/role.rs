@@ -91,8 +91,9 @@ pub(crate) const ALIASES: [(&str, &str); 4] = [
 
 /// The beginnings of the node's keys whose faulty value in a file is a mistake that a restart skips. Release 0.1.0
 /// ignores these keys, so the file of a running node may have any value for them.
-const SKIPPABLE: [&str; 14] = [
+const SKIPPABLE: [&str; 15] = [
     "backup.",
+    "cdc.",
     "log.",
     "memory-usage-limit",
     "pd.",

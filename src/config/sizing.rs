@@ -101,6 +101,8 @@ impl Sizing {
             warnings,
         };
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
+        let cdc_bytes = (total_bytes / 16 / MIB * MIB).clamp(16 * MIB, sizing.shard.cdc.memory_bytes);
+        sizing.shard.cdc.memory_bytes = config.cdc_memory.unwrap_or(cdc_bytes);
         sizing.size_caches(config, machine, shards);
         sizing.size_large_result();
         sizing.size_write_path(config, shards);
@@ -340,6 +342,12 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             threads: config.backup_threads.unwrap_or((shards / 2).clamp(1, 8)) as usize,
             piece_bytes: config.backup_sst_max_size,
             default_bytes_per_second: config.backup_bytes_per_second,
+        },
+        cdc: shard::CdcConfig {
+            interval: config.cdc_interval,
+            scans: config.cdc_scans as usize,
+            scan_bytes_per_second: config.cdc_scan_bytes_per_second,
+            ..Default::default()
         },
         compare: shard::CompareConfig {
             interval: config.compare_interval,

@@ -46,6 +46,7 @@ impl Config {
             ("basalt.gc-io-max-bytes-per-sec", self.gc_bytes_per_second.unwrap_or(0)),
             ("basalt.background-io-max-bytes-per-sec", self.background_bytes_per_second),
             ("basalt.backup-io-max-bytes-per-sec", self.backup_bytes_per_second),
+            ("cdc.incremental-scan-speed-limit", self.cdc_scan_bytes_per_second),
         ] {
             ensure!(rate == 0 || rate >= MIB, "{key} must be at least 1MiB, or 0 for no limit");
         }
@@ -80,6 +81,9 @@ impl Config {
             (64 << 10..=4 << 30).contains(&self.backup_sst_max_size),
             "backup.sst-max-size must be from 64KiB to 4GiB"
         );
+        ensure!((10..=60_000).contains(&self.cdc_interval.as_millis()), "cdc.min-ts-interval must be from 10ms to 1m");
+        ensure!((1..=1024).contains(&self.cdc_scans), "cdc.incremental-scan-concurrency must be from 1 to 1024");
+        ensure!(self.cdc_memory.is_none_or(|bytes| bytes >= 16 * MIB), "cdc.sink-memory-quota must be at least 16MiB");
         ensure!(!self.log_stall.is_zero(), "basalt.log-stall must not be 0");
         ensure!(
             !self.labels.keys().any(|name| name.eq_ignore_ascii_case(FAULT_LABEL)),

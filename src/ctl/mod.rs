@@ -112,7 +112,7 @@ pub fn run(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<()> {
     let takes_keys = matches!(args.command, CtlCommand::Key(_));
     ensure!(
         takes_keys || args.keys == KeyArgs::default(),
-        "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan and split"
+        "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan, watch and split"
     );
     let outcome = executor::run_one(executor::IoChoice::Epoll, move || Box::pin(dispatch(args, command_line)));
     // An error may quote text from the cluster.

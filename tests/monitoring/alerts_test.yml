@@ -170,3 +170,20 @@ tests:
           - {labels: '{cluster="bad",alertname="BasaltCertificateReloadFailed"}', value: 2}
           - {labels: '{cluster="bad",alertname="BasaltClockStepped"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltRestarting"}', value: 2}
+
+  - name: change feeds
+    interval: 1m
+    input_series:
+      - {series: 'basalt_cdc_lag_seconds{cluster="bad"}', values: 0+60x10}
+      - {series: 'basalt_cdc_congested_total{cluster="bad"}', values: 0+1x10}
+      - {series: 'basalt_cdc_failures_total{cluster="bad"}', values: 0x10}
+      # A new subscriber catches up.
+      - {series: 'basalt_cdc_lag_seconds{cluster="good"}', values: 0x8 9000 9000}
+      - {series: 'basalt_cdc_congested_total{cluster="good"}', values: 0x9 1}
+      - {series: 'basalt_cdc_failures_total{cluster="good"}', values: 0x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{cluster="bad",alertname="BasaltChangeFeedFailing"}', value: 1}
+          - {labels: '{cluster="bad",alertname="BasaltChangeFeedLagging"}', value: 1}

@@ -22,6 +22,7 @@ use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::{DiskBudget, Engine};
 use executor::{MailboxReceiver, MailboxSender};
 use service::backup::BackupWorkers;
+use service::cdc::CdcLimits;
 use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombstones};
 
 use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
@@ -107,6 +108,7 @@ pub struct Node {
     pub(crate) connections: Vec<net::ConnectionCounter>,
     pub(crate) connection_owners: Arc<ConnectionOwners>,
     pub(crate) backup_workers: Arc<BackupWorkers>,
+    pub(crate) cdc_limits: Arc<CdcLimits>,
     /// The rate limit for the reads of background comparisons.
     pub(crate) compare_io: base::TokenBucket,
     pub(crate) destroyed_ranges: DestroyedRangesFile,
@@ -132,6 +134,7 @@ impl Node {
             polls_disk_fast: AtomicBool::new(false),
             connection_owners: ConnectionOwners::new(cores, &config.shard),
             backup_workers: BackupWorkers::new(config.shard.backup),
+            cdc_limits: CdcLimits::new(config.shard.cdc),
             compare_io: config.shard.compare.bucket(),
             destroyed_ranges: DestroyedRangesFile::default(),
             config,

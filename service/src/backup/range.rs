@@ -19,7 +19,7 @@ use crate::state::metrics::count;
 pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError> {
     let metrics = &call.service.backup;
     let waiting = Tracked::new(&metrics.waiting_ranges);
-    let _permit = call.workers.acquire().await;
+    let _permit = call.workers.permits.acquire().await;
     drop(waiting);
     let _running = Tracked::new(&metrics.running_ranges);
     let error = match copy_pieces(call, &part).await {

@@ -5,11 +5,14 @@
 //! holds its region's *turn* until it is proposed, and the region's other writes take their timestamps after that.
 
 use base::RegionId;
+use executor::Class;
+use futures_util::FutureExt as _;
 use mvcc::raw::{RawMode, RawReader};
 use proto::kvrpcpb::Context;
-use shard::{LatchGuard, LatchSet, RegionError, WriteOptions};
+use shard::{LatchGuard, LatchSet, PendingWrite, RegionError, WriteOptions, WriteResponse};
 
 use crate::request::Request;
+use crate::state::causal_ts::InFlight;
 use crate::state::concurrency_manager::PD_TIMEOUT;
 use crate::types::response::Outcome;
 
@@ -20,9 +23,22 @@ pub(crate) struct Stamp {
     /// The term in which the timestamp was taken.
     term: Option<u64>,
     turn: Option<LatchGuard>,
+    in_flight: Option<InFlight>,
 }
 
 impl Stamp {
+    /// Lets the region's other writes take their timestamps.
+    pub(crate) fn without_turn(self) -> Stamp {
+        Stamp { turn: None, ..self }
+    }
+
+    /// Ends the turn, and waits for the proposed write. It stays in flight even if its client leaves.
+    pub(super) async fn finish(self, writing: PendingWrite) -> Result<WriteResponse, RegionError> {
+        drop(self.turn);
+        let Some(in_flight) = self.in_flight else { return writing.wait().await };
+        executor::spawn_local(Class::Foreground, writing.wait().inspect(|_| drop(in_flight))).await
+    }
+
     /// Confines the write to the timestamp's term. Another leader or core respects neither its turn nor its latches.
     pub(crate) fn options(&self) -> WriteOptions {
         WriteOptions { term: self.term, ..Default::default() }
@@ -45,6 +61,7 @@ impl Request {
         // The timestamp is above the region's versions only if this core serves the region now. The write's own check
         // may come after a wait for flow control, during which the peer can be elected.
         stamp.term = Some(self.shard(context)?.check_accepts_write(context)?);
+        stamp.in_flight = Some(service.causal_ts.start_write(RegionId(context.region_id), stamp.ts));
         Ok(stamp)
     }
 

@@ -41,13 +41,13 @@ impl Request {
         }
     }
 
-    /// Writes `changes` under the conditions in `options`. Keeps `turn` until they are proposed.
+    /// Writes `changes` under the conditions in `options`. Keeps the turn of `stamp` until they are proposed.
     pub(crate) async fn write_with(
         &mut self,
         context: &Context,
         changes: Vec<Modify>,
         options: WriteOptions,
-        turn: Option<Stamp>,
+        stamp: Stamp,
     ) -> Outcome<()> {
         let shard = self.shard(context)?;
         let is_retried = shard.ctx.config.is_injected(InjectedBug::UndecidedWriteRetried);
@@ -56,8 +56,7 @@ impl Request {
         let atomic = shard::fits_one_entry(&shard, &changes);
         let options = WriteOptions { atomic, deadline: self.deadline, retry, ..options };
         let writing = shard::start_write(&shard, context, changes, options).await?;
-        drop(turn);
-        match writing.wait().await {
+        match stamp.finish(writing).await {
             Ok(done) => self.tracker.record_write(&done),
             Err(RegionError::Undetermined) if is_retried => return Err(RegionError::StaleCommand.into()),
             Err(error) => return Err(error.into()),
@@ -190,8 +189,10 @@ impl Request {
         let is_large_batch = count > 1 && shard::is_large_write(&*self.shard(context)?, &changes);
         if is_large_batch {
             self.keep_turn(context, &mut stamp).await?;
+        } else {
+            stamp = stamp.without_turn();
         }
-        self.write_with(context, changes, stamp.options(), is_large_batch.then_some(stamp)).await
+        self.write_with(context, changes, stamp.options(), stamp).await
     }
 
     pub(super) async fn delete_range(
@@ -209,7 +210,7 @@ impl Request {
         let start = reader.mode.prefix(&message.start_key).into();
         let end = if message.end_key.is_empty() { Bytes::new() } else { reader.mode.prefix(&message.end_key).into() };
         let changes = vec![Modify::DeleteRange { cf: reader.cf, start, end }];
-        self.write_with(&context, changes, WriteOptions::default(), None).await?;
+        self.write_with(&context, changes, WriteOptions::default(), Stamp::default()).await?;
         Ok(kv::RawDeleteRangeResponse::default())
     }
 
@@ -249,12 +250,13 @@ impl Request {
             Some(value) => !message.previous_not_exist && value.value == message.previous_value,
         };
         if expected {
-            let ts = self.stamp(&context, reader).await?.ts;
+            let stamp = self.stamp(&context, reader).await?.without_turn();
+            let ts = stamp.ts;
             let change = self.for_pairs(1, move || put_change(reader, &message.key, &message.value, expires, ts)).await;
             // Another leader may have written between two terms of this peer.
             let ignores_term = self.shard(&context)?.ctx.config.is_injected(InjectedBug::CasSkipsTermCheck);
             let term = (!ignores_term).then_some(read.term);
-            self.write_with(&context, vec![change], WriteOptions { term, has_read: true, ..Default::default() }, None)
+            self.write_with(&context, vec![change], WriteOptions { term, has_read: true, ..Default::default() }, stamp)
                 .await?;
         }
         Ok(kv::RawCasResponse {

@@ -1,7 +1,9 @@
 //! Causal timestamps for API V2 raw writes. Each core fetches batches from PD through core 0 and uses them in order.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use base::{CoreId, RegionId};
 
@@ -20,6 +22,19 @@ pub(crate) struct CausalTsProvider {
     generation: Cell<u64>,
     /// Alive while a whole batch is on its way.
     refill: RefCell<Weak<()>>,
+    in_flight: Rc<RefCell<BTreeSet<(RegionId, u64)>>>,
+}
+
+/// Keeps the change feeds of a region below the timestamp of a write, until it is dropped.
+pub(crate) struct InFlight {
+    all: Rc<RefCell<BTreeSet<(RegionId, u64)>>>,
+    write: (RegionId, u64),
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.all.borrow_mut().remove(&self.write);
+    }
 }
 
 impl CausalTsProvider {
@@ -47,13 +62,42 @@ impl CausalTsProvider {
             if count < BATCH_SIZE && self.has_next(host, region) {
                 continue;
             }
-            // Another task may have refilled meanwhile. Keep the higher batch: it is valid wherever the lower one is.
-            self.generation.set(self.generation.get().max(generation));
-            if last >= self.end.get() {
-                self.next.set((last + 1).saturating_sub(u64::from(count)).max(self.end.get()));
-                self.end.set(last + 1);
-            }
+            self.install(generation, last, count);
         }
+    }
+
+    /// Replaces the batch. Returns a fresh timestamp below all that later writes get, unless PD fails to respond.
+    pub(crate) async fn renew(&self, host: &CoreHost, wait: Duration) -> Option<u64> {
+        let (generation, (reply, receiver)) = (host.ts_generation(), reply());
+        host.control(CoreId(0), CoordinatorMessage::Timestamps { count: BATCH_SIZE + 1, reply });
+        let last = executor::timeout(wait, receiver.wait()).await.ok()??.ok()?;
+        self.install(generation, last, BATCH_SIZE);
+        last.checked_sub(BATCH_SIZE.into())
+    }
+
+    /// Returns whether all later writes get a timestamp above `ts`.
+    pub(crate) fn is_above(&self, ts: u64) -> bool {
+        self.next.get() > ts
+    }
+
+    /// Another task may have refilled meanwhile. The higher batch stays: it is valid wherever the lower one is.
+    fn install(&self, generation: u64, last: u64, count: u32) {
+        self.generation.set(self.generation.get().max(generation));
+        if last >= self.end.get() {
+            self.next.set((last + 1).saturating_sub(u64::from(count)).max(self.end.get()));
+            self.end.set(last + 1);
+        }
+    }
+
+    /// Records a write at `ts`. No await may lie between [`next`](Self::next) and this call.
+    pub(crate) fn start_write(&self, region: RegionId, ts: u64) -> InFlight {
+        self.in_flight.borrow_mut().insert((region, ts));
+        InFlight { all: self.in_flight.clone(), write: (region, ts) }
+    }
+
+    /// Returns the lowest timestamp of the region's writes that are not applied yet.
+    pub(crate) fn oldest_write(&self, region: RegionId) -> Option<u64> {
+        self.in_flight.borrow().range((region, 0)..=(region, u64::MAX)).next().map(|(_, ts)| *ts)
     }
 
     /// The batch is invalid for a region that this core began to lead, that gained keys, or that started an import after

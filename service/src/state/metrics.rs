@@ -9,6 +9,7 @@ use proto::tipb::ScalarFuncSig;
 use shard::LatencyHistogram;
 
 use super::backup_metrics::BackupMetrics;
+use super::cdc_metrics::CdcMetrics;
 use crate::TikvService;
 use crate::state::admission::Admission;
 use crate::types::command;
@@ -69,6 +70,7 @@ impl TikvService {
         [
             ServiceMetrics::TABLE.describe(),
             BackupMetrics::TABLE.describe(),
+            CdcMetrics::TABLE.describe(),
             USAGE.describe(),
             LATENCY.describe(),
             COPROCESSOR.describe(),
@@ -84,6 +86,7 @@ impl TikvService {
         [
             ServiceMetrics::TABLE.read(cells, core),
             BackupMetrics::TABLE.read(&self.backup, core),
+            CdcMetrics::TABLE.read(&self.cdc, core),
             USAGE.read(self, core),
             LATENCY.read(cells, core),
             COPROCESSOR.read(cells, core),

@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod backup_metrics;
 pub(crate) mod causal_ts;
+pub(crate) mod cdc_metrics;
 pub(crate) mod concurrency_manager;
 pub(crate) mod health;
 pub(crate) mod intake;
@@ -32,6 +33,7 @@ use crate::state::waiter_manager::WaiterManager;
 use crate::types::header::Header;
 use crate::types::memory_quota::{RequestQuota, ResponseQuota};
 use backup_metrics::BackupMetrics;
+use cdc_metrics::CdcMetrics;
 use stale_reads::StaleReads;
 
 /// TiKV's error text for a request that addresses another cluster.
@@ -46,6 +48,7 @@ pub struct TikvService {
     pub(crate) metrics: ServiceMetrics,
     pub(crate) request_stats: RequestStats,
     pub(crate) backup: BackupMetrics,
+    pub(crate) cdc: CdcMetrics,
     pub(crate) admission: Admission,
     pub(crate) read_ahead: Rc<ReadAhead>,
     pub(crate) concurrency: ConcurrencyManager,
@@ -75,6 +78,7 @@ impl TikvService {
             metrics: ServiceMetrics::default(),
             request_stats: RequestStats::default(),
             backup: BackupMetrics::default(),
+            cdc: CdcMetrics::default(),
             concurrency: ConcurrencyManager::default(),
             waiters: Rc::default(),
             stale_reads: StaleReads::default(),

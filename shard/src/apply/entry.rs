@@ -201,7 +201,7 @@ pub(super) fn encode_ops(
     (Applied { write_hash: batch.hash, ..applied }, written)
 }
 
-fn to_cf(name: CfName) -> Cf {
+pub(crate) fn to_cf(name: CfName) -> Cf {
     match name {
         CfName::Default => Cf::Default,
         CfName::Lock => Cf::Lock,

@@ -13,7 +13,7 @@ pub(crate) mod prepared;
 pub(crate) use admin::{
     apply_conf_change, apply_flashback, apply_merge, apply_merge_state, committed_merge, merged_region, removes_self,
 };
-pub(crate) use entry::{Outcome, apply_entry, apply_split, check_changes, is_split_or_merge};
+pub(crate) use entry::{Outcome, apply_entry, apply_split, check_changes, is_split_or_merge, to_cf};
 pub(crate) use import::{apply_import, check_import, committed_import};
 pub(crate) use injected::{apply_unchecked, maybe_tampered};
 pub(crate) use load::{RaftCfContents, load};

@@ -30,6 +30,7 @@ use crate::lifecycle::record::{initial_hard_state, lifecycle_record, start_effec
 use crate::lifecycle::removal::{log_conf_change, start_removal};
 use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteResponse};
 use crate::raft::{LogWriter, retry_campaign};
+use crate::state::taps::TappedEntry;
 use crate::state::{Background, MergeInput, PeerInput, RangeChange, Shard, WRITE_PAUSE_MAX, write_cost};
 use crate::types::{
     CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, ShardFailure, SplitRecord, add,
@@ -58,6 +59,7 @@ pub(crate) struct ApplyPass<'a> {
     responses: Vec<(Waiter, Result<WriteResponse, RegionError>)>,
     /// Each child, with whether its parent is the leader, the parent's resolved ts, and `corruptions_repaired`.
     children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
+    tapped: Vec<TappedEntry>,
     regions_to_report: Vec<RegionId>,
     /// Consistency checks to start: region, entry index, safe point, expiry and session.
     hashes: Vec<(RegionId, u64, u64, u64, Option<u64>)>,
@@ -87,6 +89,7 @@ impl<'a> ApplyPass<'a> {
             touched: BTreeSet::new(),
             responses: Vec::new(),
             children: Vec::new(),
+            tapped: Vec::new(),
             regions_to_report: Vec::new(),
             hashes: Vec::new(),
             splits: Vec::new(),
@@ -206,6 +209,7 @@ impl<'a> ApplyPass<'a> {
             if let Some(ts) = effect.oldest_ts {
                 self.shard.peers.plans.void(RangeChange::Versions(ts), &peer.meta.region);
             }
+            self.tapped.extend(self.shard.taps.capture(region, &entry, matches!(effect.outcome, Outcome::Done)));
             self.txn_bytes += effect.txn_bytes;
             peer.activity.record_write(effect.keys, effect.bytes);
             let mut done = WriteResponse { index: entry.index, ..Default::default() };
@@ -346,6 +350,7 @@ impl<'a> ApplyPass<'a> {
             let batch = if has_follower { condense(&self.shard.ctx, batch) } else { batch };
             self.shard.write_engine(batch, self.write_pause_max).await?;
         }
+        self.tapped.drain(..).for_each(|entry| self.shard.taps.publish(entry));
         let now = executor::now();
         let mut peers = self.shard.peers.borrow_mut();
         for region in std::mem::take(&mut self.touched) {

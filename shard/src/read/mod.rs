@@ -4,6 +4,7 @@ pub(crate) mod hibernating;
 pub(crate) mod read_index;
 pub(crate) mod replica;
 pub(crate) mod safe_ts;
+mod tap;
 
 pub use hibernating::{
     HibernatingLeader, Leaders, awake_leaders, hibernating_leader, is_awake, leaders, set_lock_free,
@@ -13,3 +14,4 @@ pub use replica::{read_applied, remote_leader, replica_read};
 pub use safe_ts::{
     min_safe_ts, resolved_timestamps, safe_ts, set_resolved_ts, set_safe_ts, try_set_resolved_ts, version_if_following,
 };
+pub use tap::{Tap, TapStatus};

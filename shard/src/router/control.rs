@@ -43,6 +43,8 @@ pub enum Control {
     Snapshot(SnapshotMessage),
     /// To the transaction layer of every core.
     Txn(TxnMessage),
+    /// To the core of a region: a subscription to its changes, whose type only the service knows.
+    Subscribe(Box<dyn std::any::Any + Send>),
     /// To any core: a function to run there.
     Call(CoreCall),
 }

@@ -25,6 +25,7 @@ pub(crate) mod row_table;
 pub(crate) mod run_state;
 pub(crate) mod shard;
 pub(crate) mod stall_detector;
+pub(crate) mod taps;
 pub(crate) mod wakeups;
 pub(crate) mod write;
 

@@ -41,7 +41,7 @@ impl RangePlan {
         RangePlan::begin(shard, shard.peers.borrow().get(&region).ok_or(RangeChange::Peer)?, purpose)
     }
 
-    /// Begins the plan for a backup of `region`. Call it before taking the backup's engine snapshot.
+    /// Begins the plan for a backup or an incremental scan of `region`. Call it before taking the engine snapshot.
     pub fn for_backup(shard: &Shard, region: RegionId) -> Result<RangePlan, RangeChange> {
         RangePlan::begin_at(shard, region, Purpose::Backup)
     }

@@ -33,6 +33,7 @@ use crate::state::region_watch::RegionWatchers;
 use crate::state::row_cache::{KeyKind, Row};
 use crate::state::run_state::RunState;
 use crate::state::stall_detector::StallDetector;
+use crate::state::taps::Taps;
 use crate::state::wakeups::request_wake;
 use crate::state::write::{WriteReceiver, write_cost};
 use crate::types::{EventHandler, InjectedBug, NodeResources, RegionError, ShardContext, ShardFailure, Transport, add};
@@ -69,6 +70,7 @@ pub struct Shard {
     pub(crate) gc_queue: GcQueue,
     pub(crate) load: LoadTracker,
     pub(crate) latches: Rc<Latches>,
+    pub(crate) taps: Taps,
     watchers: RegionWatchers,
 }
 
@@ -90,6 +92,7 @@ impl Shard {
             gc_queue,
             load: LoadTracker::default(),
             latches,
+            taps: Taps::default(),
             watchers,
         }
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use base::TokenBucket;
 
 use crate::staging::ImportConfig;
+use crate::types::cdc_config::CdcConfig;
 use crate::types::compare_config::CompareConfig;
 use crate::types::injected_bug::InjectedBug;
 use crate::types::load::LoadSplitConfig;
@@ -153,6 +154,8 @@ pub struct ShardConfig {
     pub gc: GcConfig,
     /// Limits for backups.
     pub backup: BackupConfig,
+    /// Settings for change feeds.
+    pub cdc: CdcConfig,
     /// Limits for imported files.
     pub import: ImportConfig,
     /// Compaction checks, the scrub and flow control.

@@ -205,6 +205,16 @@ pub enum InjectedBug {
     WithdrawalNotSent,
     /// A follower that withdraws its promise does not wait for the lease that rests on it.
     WithdrawalIgnoresLease,
+    /// A change feed's resolved timestamp passes prewritten locks.
+    FeedIgnoresLocks,
+    /// It passes async commits and 1PCs that are not applied yet.
+    FeedIgnoresMemoryLocks,
+    /// It passes raw writes that have a timestamp and are not applied yet.
+    FeedIgnoresRawWrites,
+    /// It advances during a flashback.
+    FeedIgnoresFlashback,
+    /// It is sent before the rows of applied writes.
+    ResolvedTsOvertakesRows,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

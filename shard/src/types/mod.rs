@@ -1,6 +1,7 @@
 //! Plain data that every other module uses: configuration, errors, records, metrics and a shard's context.
 
 pub(crate) mod background_limit;
+pub(crate) mod cdc_config;
 pub(crate) mod compare_config;
 pub(crate) mod config;
 pub(crate) mod context;

@@ -1,4 +1,4 @@
-//! The commands that take keys: `get`, `put`, `delete`, `scan` and `split`.
+//! The commands that take keys: `get`, `put`, `delete`, `scan`, `watch` and `split`.
 
 mod locks;
 mod raw;
@@ -6,6 +6,7 @@ mod scope;
 mod session;
 mod split;
 mod txn;
+mod watch;
 
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -57,6 +58,8 @@ pub(super) enum KeyCommand {
         #[arg(long, default_value_t = 100)]
         limit: u32,
     },
+    /// Print the changes of a range as JSON lines, in commit order. Raw keys need API V2.
+    Watch(watch::WatchArgs),
     /// Split a region at a key. The boundary is the encoded key, unless the region has only raw API V1 data.
     Split {
         /// The key. Under API V2 it includes the keyspace's prefix, unless --keyspace is given.
@@ -78,6 +81,7 @@ pub(super) async fn run(command: KeyCommand, args: &KeyArgs, cluster: &Cluster, 
         KeyCommand::Scan { start, end, limit } => {
             keys.scan(&start.unwrap_or_default(), &end.unwrap_or_default(), limit).await
         }
+        KeyCommand::Watch(args) => Box::pin(watch::run(&keys, args)).await,
         KeyCommand::Split { key, raw } => keys.split(&key, raw).await,
     }
 }
@@ -180,13 +184,18 @@ impl Keys<'_> {
         }
     }
 
-    /// A JSON string holds a value without escapes of our own, so a value that is not UTF-8 gets another field.
     fn pair_json(&self, key: &[u8], value: &[u8]) -> Value {
-        let key = self.console.key(key);
+        let mut pair = json!({ "key": self.console.key(key) });
+        self.set_value(&mut pair, "value", value);
+        pair
+    }
+
+    /// A JSON string holds a value without escapes of our own, so a value that is not UTF-8 gets another field.
+    fn set_value(&self, object: &mut Value, field: &str, value: &[u8]) {
         match std::str::from_utf8(value) {
-            _ if self.console.is_hex => json!({ "key": key, "value": hex::encode(value) }),
-            Ok(text) => json!({ "key": key, "value": text }),
-            Err(_) => json!({ "key": key, "value_hex": hex::encode(value) }),
+            _ if self.console.is_hex => object[field] = hex::encode(value).into(),
+            Ok(text) => object[field] = text.into(),
+            Err(_) => object[format!("{field}_hex")] = hex::encode(value).into(),
         }
     }
 

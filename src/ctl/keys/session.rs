@@ -43,12 +43,12 @@ impl Scope {
         self.prefix().into_iter().flat_map(u32::to_be_bytes).chain(key.iter().copied()).collect()
     }
 
-    fn user_key(self, full_key: &[u8]) -> &[u8] {
+    pub(super) fn user_key(self, full_key: &[u8]) -> &[u8] {
         full_key.get(self.prefix().map_or(0, |prefix| size_of_val(&prefix))..).unwrap_or_default()
     }
 
     /// Like [`Self::full_key`] for the end of a range. An empty `end` is the end of the keyspace.
-    fn full_end(self, end: &[u8]) -> Bytes {
+    pub(super) fn full_end(self, end: &[u8]) -> Bytes {
         let Some(prefix) = self.prefix().filter(|_| end.is_empty()) else { return self.full_key(end) };
         let next = (prefix + 1).to_be_bytes();
         // Stores accept only the bare next mode byte as the end of a mode.
@@ -56,7 +56,7 @@ impl Scope {
     }
 
     /// Returns whether keys are stored as they are. All others are stored and routed in memcomparable form.
-    fn is_plain(self) -> bool {
+    pub(super) fn is_plain(self) -> bool {
         self.mode == Mode::Raw && self.keyspace.is_none()
     }
 

@@ -25,8 +25,9 @@ def _load(names: "list[str]") -> list:
             sys.path.remove(folder)
 
 
-groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_stubs = _load(
+cdc, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_stubs = _load(
     [
+        "cdcpb_pb2",
         "resource_manager_pb2",
         "kvrpcpb_pb2",
         "tikvpb_pb2",

@@ -81,13 +81,13 @@ impl TikvService {
 impl Request {
     async fn put_all(&mut self, context: &Context, puts: &[Put<'_>]) -> Outcome<()> {
         let reader = self.check_raw_request(context, "", [])?;
-        let (ts, options) = self.stamp(context, reader).await.map(|stamp| (stamp.ts, stamp.options()))?;
+        let stamp = self.stamp(context, reader).await?.without_turn();
         let mut changes = Vec::with_capacity(puts.len());
         for put in puts {
             let reader = self.check_raw_write(context, put.cf, [&put.key])?;
-            changes.push(put_change(reader, &put.key, &put.value, self.expiry_from_ttl(reader, put.ttl)?, ts));
+            changes.push(put_change(reader, &put.key, &put.value, self.expiry_from_ttl(reader, put.ttl)?, stamp.ts));
         }
-        self.write_with(context, changes, options, None).await
+        self.write_with(context, changes, stamp.options(), stamp).await
     }
 }
 

@@ -476,6 +476,7 @@ impl Cluster {
             Ok(stats) => stats,
             Err(violation) => panic!("seed {}: {violation}", self.seed),
         };
+        self.txns.iter().for_each(|txns| txns.check_feeds(&history));
         let (regions, replicas) = self.wait_until_equal();
         // This wait is longer than the rest of a mixed run.
         if self.plan.imports && (!self.plan.is_mixed() || self.prng.one_in(10)) {

@@ -86,6 +86,8 @@ features! {
     Outages 40,
     /// At the end, all nodes but one are lost.
     LostQuorum 10,
+    /// Subscribers follow the changes of all workloads that have versions.
+    ChangeFeeds 40,
 }
 
 impl Feature {
@@ -100,7 +102,7 @@ impl Feature {
         match self {
             Feature::Ttl => others.has(Raw),
             Feature::Keyspaces => others.has(ApiV2) && others.has(Tables),
-            Feature::Gc => others.has(ApiV2) || !others.has(Raw),
+            Feature::Gc | Feature::ChangeFeeds => others.has(ApiV2) || !others.has(Raw),
             Feature::NodeGc => others.has(Feature::Gc),
             Feature::Imports | Feature::Backups => others.has(Raw) || others.has(Tables),
             Feature::Flashback | Feature::DestroyRange | Feature::Coprocessor | Feature::SharedLocks => {

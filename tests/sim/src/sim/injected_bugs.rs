@@ -118,6 +118,11 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::GcOutlivesSnapshot => &[ApiV2, Raw, Gc, Imports],
         InjectedBug::ImportKeepsCachedTimestamps => &[ApiV2, Raw, Imports, Cancellation],
         InjectedBug::GcOvertakesFlashback => &[Tables, Gc, Flashback],
+        InjectedBug::FeedIgnoresLocks | InjectedBug::FeedIgnoresMemoryLocks | InjectedBug::ResolvedTsOvertakesRows => {
+            &[Transactions, Tables, ChangeFeeds]
+        }
+        InjectedBug::FeedIgnoresRawWrites => &[ApiV2, Raw, ChangeFeeds],
+        InjectedBug::FeedIgnoresFlashback => &[Tables, Flashback, ChangeFeeds],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],
         InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],

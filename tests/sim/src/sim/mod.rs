@@ -6,6 +6,7 @@
 pub mod backup_client;
 mod backup_scenario;
 mod balance_scenario;
+mod change_feeds;
 mod cluster;
 mod comparison;
 mod durability;

@@ -15,6 +15,7 @@ use futures_util::future::join_all;
 use shard::staging::ImportConfig;
 
 use super::backup_client::{self, Mode, Selection};
+use super::change_feeds::ChangeFeeds;
 use super::durability::Disks;
 use super::gc_holds::GcHolds;
 use super::hot_keys::HotKeys;
@@ -74,6 +75,7 @@ pub(super) struct History {
     highest_timestamp: Cell<u64>,
     pub(super) plan: Plan,
     pub(super) gc_holds: GcHolds,
+    pub(super) feeds: ChangeFeeds,
     pub(super) keys: RawModel,
     /// Per counter: acknowledged increments, and increments in doubt.
     counters: RefCell<BTreeMap<Bytes, (u64, u64)>>,
@@ -225,6 +227,10 @@ impl Worker {
         let (ttl, worker) = (self.ttl(&pairs), &*self);
         join_all(pairs.into_iter().map(async |(key, value)| {
             let outcome = client.put_with_ttl(&key, &value, ttl).await;
+            // Expiry and the deletion of a private range remove versions that a subscriber has yet to scan.
+            if outcome.result == CallResult::Done(()) && ttl != SHORT_TTL && key.starts_with(b"key-") {
+                worker.history.feeds.expect(&client.codec.request_key(&key), 0, Some(value.clone()));
+            }
             worker.record_write(key, Some(value), &outcome);
         }))
         .await;

@@ -49,6 +49,7 @@ pub const RARE_STATES: &[&str] = &[
     "unsafe recovery from one node",
     "work for a hibernating peer",
     "write blocked by a shared lock",
+    "write during an incremental scan",
     "write throttled for a follower",
 ];
 

@@ -168,6 +168,7 @@ impl Cluster {
         self.undo_unrepairable_damage();
         let finished = self.sim.run_until(progress::LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "clients hang after all faults are over");
+        self.wait_for_feeds(&history.feeds);
         self.run_silent_round();
         self.wait_until_work_ends();
         let report = self.verify(history);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::codec::{decode_memcomparable, memcomparable};
 use proto::metapb::Region;
 
+use crate::sim::change_feeds::ChangeFeeds;
 use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::invariants::{self, NodeView};
 use crate::sim::{Cluster, Feature};
@@ -16,6 +17,14 @@ pub(super) const LIMIT: Duration = Duration::from_secs(400);
 pub(super) const EMPTY_REGIONS: [&[u8]; 2] = [b"z1", b"z2"];
 
 impl Cluster {
+    pub(super) fn wait_for_feeds(&self, feeds: &ChangeFeeds) {
+        if !self.sim.run_until(LIMIT / 10, || feeds.finish()) {
+            // A lagging replica may have applied a commit after the destruction of its value, which no scan can read.
+            self.txns.iter().for_each(|txns| self.block_on(RECOVERY_LIMIT, txns.destroy_dropped_tables()));
+            assert!(self.sim.run_until(LIMIT, || feeds.finish()), "a change feed does not catch up");
+        }
+    }
+
     pub(super) fn wait_until_work_ends(&mut self) {
         self.wait_for_merge_of_empty_region();
         self.run_until_ok(LIMIT, |views| {

@@ -68,6 +68,9 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
         shard.gc.poll_interval = Duration::from_millis(pick(prng, [300, 300, 1000, 10_000]));
     }
     shard.maintenance.cold_after = Duration::from_secs(pick(prng, [0, 5, 600, 600]));
+    shard.cdc.interval = Duration::from_millis(pick(prng, [50, 200]));
+    shard.cdc.scans = pick(prng, [1, 6]);
+    shard.cdc.step_bytes = pick(prng, [500, 256 << 10]);
 }
 
 /// Draws slices, batches, caches and rate limits.

@@ -14,7 +14,7 @@ use crate::sim::hot_keys::{self, ClientMode};
 use crate::sim::pd_group::PD_ENDPOINTS;
 use crate::sim::txn::TABLES;
 use crate::sim::workload::{History, Worker};
-use crate::sim::{Cluster, Feature, operators};
+use crate::sim::{Cluster, Feature, change_feeds, operators};
 
 const RAW_WORKERS: u64 = 2;
 const TXN_WORKERS: u64 = 3;
@@ -72,6 +72,9 @@ impl Cluster {
                 tasks.extend((0..TABLES).map(|number| txns.table_task(number, prng, history, stop).boxed_local()));
             }
             tasks.extend(txns.delete_range_task(PD_ENDPOINTS, history, stop).map(|task| task.boxed_local()));
+        }
+        for range in change_feeds::ranges(history) {
+            self.sim.spawn_on(self.client, change_feeds::subscriber(history.clone(), range, prng.fork()));
         }
         let (history, stop) = (|| history.clone(), || stop.clone());
         if plan.has(Feature::Raw) {

@@ -195,6 +195,10 @@ impl TxnRun {
         }
     }
 
+    pub(in crate::sim) fn check_feeds(&self, history: &History) {
+        history.feeds.check_transactions(&self.history.txns.borrow());
+    }
+
     /// Checks the history after all transactions are resolved.
     ///
     /// # Errors

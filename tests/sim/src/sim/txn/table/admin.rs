@@ -36,9 +36,9 @@ impl Table {
         while races_gc && error.is_empty() && self.holds().safe_point() < start_ts - 1 && executor::now() < deadline {
             executor::sleep(GC_WAIT / 50).await;
         }
+        let commit_ts = self.timestamp().await;
         self.client.pause(if error.is_empty() { 3000 } else { 0 }).await;
         // The second phase also follows a refusal, because an earlier attempt may have closed the region.
-        let commit_ts = self.timestamp().await;
         let attempt = async || {
             let response = self.send_for_range((&start, &end), None, async |stub, context, cx, end_key| {
                 let (context, start_key) = (Some(context), start.clone());
@@ -59,6 +59,9 @@ impl Table {
             // The flashback writes nothing to a row that looks unchanged, so an import in doubt may still appear there.
             let is_certain = !is_open && error.is_empty() && key < upper && rows.at(&key, start_ts).len() == 1;
             let values = rows.at(&key, version);
+            if is_certain && values.len() == 1 && values != rows.at(&key, start_ts) {
+                self.history.feeds.expect(&key, commit_ts, values.first().cloned().flatten());
+            }
             rows.record(key, commit_ts, values, is_certain);
         }
     }
@@ -119,6 +122,7 @@ impl Table {
 
     /// Continues in a new, adjacent range, and destroys the old one.
     pub(super) async fn drop_table(&self) {
+        self.history.feeds.forget(&prefix(&self.history.plan, self.number, self.generation.get()));
         count(&self.generation);
         self.rows.take();
         self.destroy_dropped().await;

@@ -51,6 +51,7 @@ impl Table {
         };
         let Some(commit_ts) = commit_ts else { return };
         count(&self.history.acknowledged);
+        changes.iter().for_each(|(key, value)| self.history.feeds.expect(key, commit_ts, value.clone()));
         changes
             .into_iter()
             .for_each(|(key, value)| self.rows.borrow_mut().record(key, commit_ts, [value].into(), true));

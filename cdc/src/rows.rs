@@ -1,0 +1,104 @@
+//! Which keys a subscription wants, and their rows.
+
+use bytes::Bytes;
+use mvcc::raw::RawMode;
+use mvcc::txn::{Reader, TimeStamp, WriteKind, WriteRecord, key};
+use mvcc::{ReadError, ReadView};
+use proto::cdcpb::event::row::OpType;
+use proto::cdcpb::event::{LogType, Row};
+
+/// The bits of `txn_source` with which TiCDC marks its own writes. The others hide a transaction from all feeds.
+const REPLICATED_SOURCES: u64 = 0xFF;
+
+/// The least that an entry or a row counts towards the size of a step.
+const OVERHEAD_BYTES: usize = 64;
+
+/// The changes that a subscription wants.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// The first encoded key.
+    pub start: Bytes,
+    /// The end of the encoded range; empty if unbounded.
+    pub end: Bytes,
+    /// Raw keys of API V2 instead of transactional ones.
+    pub is_raw: bool,
+    /// Leaves out the transactions that TiCDC has replicated into this cluster.
+    pub filters_loop: bool,
+}
+
+impl Selection {
+    pub(crate) fn has_key(&self, stored_key: &[u8]) -> bool {
+        base::keys::contains(&self.start, &self.end, stored_key) && (!self.is_raw || stored_key.starts_with(b"r"))
+    }
+
+    pub(crate) fn has_source(&self, txn_source: u64) -> bool {
+        txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
+    }
+}
+
+/// The output of one step.
+#[derive(Debug, Default)]
+pub struct Rows {
+    /// The rows, in the order in which they must be sent.
+    pub rows: Vec<Row>,
+    /// Roughly the bytes read and produced.
+    pub bytes: usize,
+    /// Versions that were written at or below the resolved timestamp, as by an import, and have no row.
+    pub late_versions: u64,
+}
+
+impl Rows {
+    pub(crate) fn count(&mut self, bytes: usize) {
+        self.bytes += OVERHEAD_BYTES + bytes;
+    }
+
+    pub(crate) fn push(&mut self, row: Row) {
+        self.count(row.key.len() + row.value.len() + row.old_value.len());
+        self.rows.push(row);
+    }
+}
+
+/// Returns a row without an operation or values.
+pub(crate) fn bare_row(kind: LogType, encoded: &[u8], start_ts: TimeStamp) -> Result<Row, ReadError> {
+    Ok(Row { r#type: kind.into(), key: key::decode(encoded)?, start_ts: start_ts.0, ..Row::default() })
+}
+
+pub(crate) fn op_type(is_put: bool) -> i32 {
+    (if is_put { OpType::Put } else { OpType::Delete }).into()
+}
+
+/// Returns the row for the commit of a lock.
+pub(crate) fn commit_row(encoded: &[u8], commit_ts: TimeStamp, record: &WriteRecord) -> Result<Row, ReadError> {
+    let (op_type, row) = (op_type(record.kind == WriteKind::Put), bare_row(LogType::Commit, encoded, record.start_ts)?);
+    Ok(Row { commit_ts: commit_ts.0, op_type, txn_source: record.txn_source, ..row })
+}
+
+/// Returns the complete row of a Put or Delete.
+pub(crate) fn committed_row(
+    view: &impl ReadView,
+    encoded: &[u8],
+    commit_ts: TimeStamp,
+    record: &WriteRecord,
+) -> Result<Row, ReadError> {
+    let (value, old_value) = (value_of(view, encoded, record)?, value_at(view, encoded, commit_ts.prev())?);
+    Ok(Row { r#type: LogType::Committed.into(), value, old_value, ..commit_row(encoded, commit_ts, record)? })
+}
+
+/// Returns the row of a raw version.
+pub(crate) fn raw_row(encoded: &[u8], ts: TimeStamp, stored: Bytes) -> Result<Row, ReadError> {
+    let raw = RawMode::V2.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))?;
+    let (op_type, row) = (op_type(!raw.deleted), bare_row(LogType::Committed, encoded, ts)?);
+    Ok(Row { commit_ts: ts.0, op_type, value: raw.value, expire_ts_unix_secs: raw.expires, ..row })
+}
+
+/// Returns the committed value at `ts`; empty if there is none.
+pub(crate) fn value_at(view: &impl ReadView, encoded: &[u8], ts: TimeStamp) -> Result<Bytes, ReadError> {
+    Reader::new(view).data(encoded, ts)?.map_or(Ok(Bytes::new()), |(_, record)| value_of(view, encoded, &record))
+}
+
+fn value_of(view: &impl ReadView, encoded: &[u8], record: &WriteRecord) -> Result<Bytes, ReadError> {
+    match record.kind {
+        WriteKind::Put => Reader::new(view).value(encoded, record.short_value.as_ref(), record.start_ts),
+        _ => Ok(Bytes::new()),
+    }
+}

@@ -1,0 +1,320 @@
+//! Follows the changes of a key range in commit order.
+//!
+//! Each key is in one subscription or one *gap*. A subscription that ends leaves a gap at its resolved timestamp, from
+//! which the next ones start. The lowest timestamp of them all is that of the feed.
+
+mod sorter;
+mod subscription;
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use base::Instant;
+use base::codec::memcomparable;
+use proto::cdcpb::change_data_request::KvApi;
+use proto::cdcpb::event::Event;
+use proto::cdcpb::{self, ChangeDataClient, ChangeDataEvent, ChangeDataRequest};
+use proto::kvrpcpb::ScanLockRequest;
+use proto::rpc::{CallContext, Inbound, Outbound, Status};
+
+use crate::{Attempt, Client, Error, Extent, Failure, KeyRange, LockPolicy, Region};
+pub use sorter::Change;
+use sorter::Sorter;
+use subscription::Subscription;
+
+/// The version of TiCDC whose protocol this speaks.
+const PROTOCOL_VERSION: &str = "8.5.0";
+
+/// The pause before gaps are filled again, and the longest wait for a response.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// How long responses are gathered after the first.
+const GATHER_TIME: Duration = Duration::from_millis(5);
+
+/// The limit of one registration, during which no responses are read.
+const WORK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a lock may hold a subscription up before its transaction is checked.
+const LOCK_WAIT: Duration = Duration::from_secs(2);
+
+const LOCKS_PER_CHECK: u32 = 256;
+
+const REGIONS_PER_LOOKUP: i32 = 1024;
+
+type Resolving<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+
+/// What a [`ChangeFeed`] follows.
+pub struct FeedOptions {
+    /// User keys, with their keyspace's prefix.
+    pub range: KeyRange,
+    /// Raw keys of API V2 instead of transactional ones.
+    pub is_raw: bool,
+    /// The feed has the changes above this timestamp.
+    pub checkpoint: u64,
+    /// Memory for sorting. A larger backlog is read in several passes.
+    pub sort_bytes: usize,
+}
+
+/// The changes of a range. The caller must hold GC back at [`resolved`](Self::resolved).
+pub struct ChangeFeed<'a> {
+    /// What happens to a running transaction that holds the feed up.
+    pub lock_policy: LockPolicy,
+    client: &'a Client,
+    options: FeedOptions,
+    streams: BTreeMap<u64, (Outbound<ChangeDataRequest>, Inbound<ChangeDataEvent>)>,
+    /// By request id and region id.
+    subscriptions: BTreeMap<(u64, u64), Subscription>,
+    /// Encoded ranges with their checkpoints.
+    gaps: Vec<(KeyRange, u64)>,
+    retry_at: Instant,
+    request_id: u64,
+    sorter: Sorter,
+    resolving: Option<Resolving<'a>>,
+    last_failure: Option<String>,
+}
+
+impl<'a> ChangeFeed<'a> {
+    /// Creates a feed, which connects at first use.
+    pub fn new(client: &'a Client, options: FeedOptions) -> ChangeFeed<'a> {
+        ChangeFeed {
+            lock_policy: LockPolicy::Wait,
+            client,
+            streams: BTreeMap::new(),
+            subscriptions: BTreeMap::new(),
+            gaps: vec![(options.range.encode(), options.checkpoint)],
+            retry_at: executor::now(),
+            request_id: 0,
+            sorter: Sorter::new(options.sort_bytes),
+            resolving: None,
+            last_failure: None,
+            options,
+        }
+    }
+
+    /// Returns the timestamp up to which all changes have been returned.
+    pub fn resolved(&self) -> u64 {
+        self.options.checkpoint
+    }
+
+    /// Returns the last obstacle since the feed has advanced.
+    pub fn last_failure(&self) -> Option<&str> {
+        self.last_failure.as_deref()
+    }
+
+    /// Returns the next changes, ordered by timestamp and key, or none after a short wait. It is not cancel-safe.
+    ///
+    /// # Errors
+    /// A store refuses the feed for good, or breaks the protocol. All other failures are retried without limit.
+    pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
+        if executor::now() >= self.retry_at {
+            Box::pin(self.fill_gaps()).await?;
+            self.resolving = self.resolving.take().or_else(|| self.resolve_locks());
+            self.retry_at = executor::now() + RETRY_PAUSE;
+        }
+        self.receive().await?;
+        let (subscribed, gaps) =
+            (self.subscriptions.values().map(|part| part.resolved), self.gaps.iter().map(|gap| gap.1));
+        let resolved = subscribed.chain(gaps).fold(self.sorter.ceiling, u64::min);
+        if resolved > self.options.checkpoint {
+            (self.options.checkpoint, self.last_failure) = (resolved, None);
+        }
+        if resolved == self.sorter.ceiling {
+            (self.streams, self.subscriptions) = Default::default();
+            (self.gaps, self.sorter.ceiling) = (vec![(self.options.range.encode(), resolved)], u64::MAX);
+        }
+        Ok(self.sorter.take_up_to(resolved))
+    }
+
+    async fn fill_gaps(&mut self) -> Result<(), Error> {
+        // Joining neighbours gives a merged region one subscription.
+        self.gaps.sort_by(|a, b| a.0.start.cmp(&b.0.start));
+        self.gaps.dedup_by(|next, gap| {
+            let is_adjacent = gap.0.end == next.0.start;
+            if is_adjacent {
+                *gap = (gap.0.hull(&next.0), gap.1.min(next.1));
+            }
+            is_adjacent
+        });
+        let (deadline, mut regions) = (executor::now() + RETRY_PAUSE, Vec::new());
+        for (range, checkpoint) in std::mem::take(&mut self.gaps) {
+            // The regions of a gap share an id, and so share their resolved timestamps' messages.
+            self.request_id += 1;
+            let mut rest = Some(range);
+            while let Some(range) =
+                rest.as_ref().filter(|rest| executor::now() < deadline || find(&regions, rest).is_some())
+            {
+                let attempt = executor::timeout(WORK_TIMEOUT, self.subscribe(range, checkpoint, &mut regions)).await;
+                match attempt.unwrap_or_else(|_| Err(Failure::Transient("PD or a store does not respond".into()))) {
+                    Ok(part) => rest = range.after(&part),
+                    Err(failure) => {
+                        self.tolerate(failure)?;
+                        if executor::now() >= deadline {
+                            regions.clear();
+                        }
+                        break;
+                    }
+                }
+            }
+            self.gaps.extend(rest.map(|range| (range, checkpoint)));
+        }
+        Ok(())
+    }
+
+    /// Subscribes to the part of `range` that is in its first region, and returns that part. `regions` is a cache.
+    async fn subscribe(
+        &mut self,
+        range: &KeyRange,
+        checkpoint_ts: u64,
+        regions: &mut Vec<Region>,
+    ) -> Attempt<KeyRange> {
+        if find(regions, range).is_none() {
+            let rest = KeyRange { start: range.start.clone(), ..self.options.range.encode() };
+            *regions = self.client.locate_all(&rest, REGIONS_PER_LOOKUP).await?;
+        }
+        let region =
+            find(regions, range).ok_or_else(|| Failure::Transient(format!("a region of {range} has no leader")))?;
+        let (store, id) = (region.leader.store_id, (self.request_id, region.meta.id));
+        let part = range.intersect(&region.range).filter(|_| !self.subscriptions.contains_key(&id));
+        let part = part.ok_or_else(|| Failure::Transient("the regions are changing".into()))?;
+        let (requests, _) = match self.streams.entry(store) {
+            Entry::Occupied(stream) => stream.into_mut(),
+            Entry::Vacant(slot) => {
+                let mut cx = CallContext::default();
+                cx.metadata.push("features", "stream-multiplexing");
+                slot.insert(ChangeDataClient::new(self.client.channel(store).await?).event_feed_v2(cx).await?)
+            }
+        };
+        let request = ChangeDataRequest {
+            header: Some(cdcpb::Header {
+                cluster_id: self.client.pd.cluster_id(),
+                ticdc_version: PROTOCOL_VERSION.into(),
+            }),
+            request_id: id.0,
+            region_id: id.1,
+            region_epoch: region.meta.region_epoch,
+            checkpoint_ts,
+            start_key: part.start.clone(),
+            end_key: part.end.clone(),
+            kv_api: (if self.options.is_raw { KvApi::RawKv } else { KvApi::TiDb }).into(),
+            ..Default::default()
+        };
+        requests.send(&request).await?;
+        self.subscriptions.insert(id, Subscription::new(store, part.clone(), checkpoint_ts));
+        Ok(part)
+    }
+
+    async fn receive(&mut self) -> Result<(), Error> {
+        let mut deadline = executor::now() + RETRY_PAUSE;
+        while let Some(now) = Some(executor::now()).filter(|now| *now < deadline) {
+            let one_of_each = poll_fn(|cx| {
+                self.resolving.take_if(|work| work.as_mut().poll(cx).is_ready());
+                let polled = self.streams.iter_mut().map(|(store, (_, responses))| (*store, responses.poll_next(cx)));
+                let ready = polled
+                    .filter_map(|(store, poll)| if let Poll::Ready(next) = poll { Some((store, next)) } else { None });
+                Some(ready.collect::<Vec<_>>()).filter(|ready| !ready.is_empty()).map_or(Poll::Pending, Poll::Ready)
+            });
+            let Ok(responses) = executor::timeout(deadline.since(now), one_of_each).await else { break };
+            for (store, response) in responses {
+                match response.and_then(|response| response.ok_or_else(|| Status::unavailable("the stream has ended")))
+                {
+                    Ok(response) => self.on_response(response).map_err(refused)?,
+                    Err(status) => {
+                        self.streams.remove(&store);
+                        let lost = self.subscriptions.extract_if(.., |_, part| part.store == store);
+                        self.gaps.extend(lost.map(|(_, part)| (part.range, part.resolved)));
+                        self.tolerate(Failure::from(status).at(store))?;
+                    }
+                }
+            }
+            deadline = deadline.min(executor::now() + GATHER_TIME);
+        }
+        Ok(())
+    }
+
+    fn on_response(&mut self, response: ChangeDataEvent) -> Result<(), String> {
+        for cdcpb::Event { request_id, region_id, event, .. } in response.events {
+            let Entry::Occupied(mut part) = self.subscriptions.entry((request_id, region_id)) else {
+                return Err(format!("region {region_id} sends an event without a subscription"));
+            };
+            match event {
+                Some(Event::Entries(rows)) => {
+                    for row in &rows.entries {
+                        if let Some(change) = part.get_mut().on_row(row)? {
+                            self.sorter.insert(change);
+                        }
+                    }
+                }
+                Some(Event::Error(error)) => {
+                    self.last_failure = Some(format!("region {region_id} {}", retryable_cause(error)?));
+                    let part = part.remove();
+                    self.gaps.push((part.range, part.resolved));
+                }
+                _ => {}
+            }
+        }
+        let cdcpb::ResolvedTs { regions, ts, request_id } = response.resolved_ts.unwrap_or_default();
+        for region in regions {
+            self.subscriptions.entry((request_id, region)).and_modify(|part| part.on_resolved(ts));
+        }
+        Ok(())
+    }
+
+    /// Finishes the transactions of dead clients, which would hold the feed up until a reader met their locks.
+    fn resolve_locks(&mut self) -> Option<Resolving<'a>> {
+        let mut scans = Vec::new();
+        for part in self.subscriptions.values_mut().filter(|part| executor::now().since(part.advanced_at) > LOCK_WAIT) {
+            let Some((start_ts, key)) = part.prewrites.keys().next().filter(|(ts, _)| *ts <= part.resolved) else {
+                continue;
+            };
+            part.advanced_at = executor::now();
+            self.last_failure = Some(format!("transaction {start_ts} has locked \"{}\"", key.escape_ascii()));
+            let max_version = part.prewrites.keys().next_back().map_or(0, |(ts, _)| *ts);
+            let (start_key, end_key) = (key.clone(), self.options.range.end.clone());
+            scans.push(ScanLockRequest { start_key, end_key, max_version, limit: LOCKS_PER_CHECK, context: None });
+        }
+        if scans.is_empty() {
+            return None;
+        }
+        let (client, policy) = (self.client, self.lock_policy);
+        Some(Box::pin(async move {
+            // A lock that is left comes up again.
+            for scan in scans {
+                let key = scan.start_key.clone();
+                let Ok((found, _)) = client.call(&memcomparable(&key), &key, scan).await else { continue };
+                drop(client.resolve_locks(&found.locks, policy, Extent::Regions).await);
+            }
+        }))
+    }
+
+    fn tolerate(&mut self, failure: Failure) -> Result<(), Error> {
+        match failure {
+            Failure::Permanent(cause) => return Err(refused(cause)),
+            Failure::Transient(cause) | Failure::Unknown(cause) => self.last_failure = Some(cause),
+        }
+        self.client.forget_addresses();
+        Ok(())
+    }
+}
+
+/// Returns the region in which `range` starts.
+fn find<'a>(regions: &'a [Region], range: &KeyRange) -> Option<&'a Region> {
+    range.overlapping(regions, |region| &region.range).next().filter(|region| region.range.start <= range.start)
+}
+
+/// Describes an error. Fails if another subscription would get it too.
+fn retryable_cause(error: cdcpb::Error) -> Result<&'static str, String> {
+    match error {
+        cdcpb::Error { compatibility: Some(refusal), .. } => Err(refusal.required_version),
+        cdcpb::Error { cluster_id_mismatch: Some(_), .. } => Err("a store belongs to another cluster".into()),
+        cdcpb::Error { congested: Some(_), .. } => Ok("is congested; see cdc.sink-memory-quota"),
+        _ => Ok("has moved or changed, or is unavailable"),
+    }
+}
+
+fn refused(cause: String) -> Error {
+    Error::Refused { action: "follow the changes", cause }
+}

@@ -1,0 +1,76 @@
+//! Joins the rows of one subscription into changes, and holds the store to the protocol.
+
+use std::collections::BTreeMap;
+
+use base::Instant;
+use bytes::Bytes;
+use proto::cdcpb::event::row::OpType;
+use proto::cdcpb::event::{LogType, Row};
+
+use super::Change;
+use crate::KeyRange;
+
+pub(super) struct Subscription {
+    pub(super) store: u64,
+    /// Encoded keys.
+    pub(super) range: KeyRange,
+    pub(super) resolved: u64,
+    pub(super) advanced_at: Instant,
+    checkpoint: u64,
+    is_initialized: bool,
+    /// By `start_ts` and key.
+    pub(super) prewrites: BTreeMap<(u64, Bytes), Change>,
+}
+
+impl Subscription {
+    pub(super) fn new(store: u64, range: KeyRange, checkpoint: u64) -> Subscription {
+        let (advanced_at, prewrites) = (executor::now(), BTreeMap::new());
+        Subscription { store, range, resolved: checkpoint, advanced_at, checkpoint, is_initialized: false, prewrites }
+    }
+
+    pub(super) fn on_resolved(&mut self, ts: u64) {
+        if self.is_initialized && ts > self.resolved {
+            (self.resolved, self.advanced_at) = (ts, executor::now());
+        }
+    }
+
+    /// Returns the change that `row` completes, or describes the rule that it breaks.
+    pub(super) fn on_row(&mut self, row: &Row) -> Result<Option<Change>, String> {
+        let violation = |what| format!("the commit of \"{}\" at {} {what}", row.key.escape_ascii(), row.commit_ts);
+        let change = match row.r#type() {
+            LogType::Committed => copy(row),
+            LogType::Commit => {
+                let prewrite = self.prewrites.remove(&(row.start_ts, row.key.clone()));
+                Change { commit_ts: row.commit_ts, ..prewrite.ok_or_else(|| violation("has no prewrite"))? }
+            }
+            LogType::Prewrite => {
+                let change = copy(row);
+                self.prewrites.insert((row.start_ts, change.key.clone()), change);
+                return Ok(None);
+            }
+            LogType::Rollback => {
+                self.prewrites.remove(&(row.start_ts, row.key.clone()));
+                return Ok(None);
+            }
+            LogType::Initialized => {
+                self.is_initialized = true;
+                return Ok(None);
+            }
+            LogType::Unknown => return Err(format!("a row has the unknown type {}", row.r#type)),
+        };
+        // A store widens a bound that is not an encoded key.
+        let is_inside = base::keys::contains(&self.range.start, &self.range.end, &base::codec::memcomparable(&row.key));
+        match change.commit_ts {
+            ts if ts <= self.checkpoint || !is_inside => Ok(None),
+            ts if ts <= self.resolved => Err(violation("follows its resolved timestamp")),
+            _ => Ok(Some(change)),
+        }
+    }
+}
+
+/// A slice would keep its whole response in memory.
+fn copy(row: &Row) -> Change {
+    let [key, value, old_value] = [&row.key, &row.value, &row.old_value].map(|bytes| Bytes::copy_from_slice(bytes));
+    let value = (row.op_type() == OpType::Put).then_some(value);
+    Change { commit_ts: row.commit_ts, key, value, old_value, expires: row.expire_ts_unix_secs }
+}

@@ -1,0 +1,113 @@
+//! The `cdcpb.ChangeData` service, which streams the changes of regions. See docs/internals/cdc.md.
+//!
+//! ```text
+//!  connection's core                   region's core
+//!  stream: requests ── Registration ─▶ subscription: tap, scan, rows ◀── resolver: a timestamp per round
+//!  stream: responses ◀───── sink ───── rows, resolved timestamps, and at last an error
+//! ```
+
+mod error;
+mod feed;
+mod quota;
+mod resolver;
+mod sink;
+mod stream;
+mod subscription;
+
+use std::any::Any;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::TokenBucket;
+use executor::Class;
+use proto::cdcpb::{ChangeData, ChangeDataEvent, ChangeDataRequest, ChangeDataService};
+use proto::rpc::{CallContext, Inbound, Outbound, Status};
+use shard::CdcConfig;
+
+use crate::TikvService;
+use crate::types::semaphore::Semaphore;
+use quota::NodeQuota;
+use resolver::Resolver;
+
+/// The feature of a stream whose resolved timestamps name their request.
+const MULTIPLEXING: &str = "stream-multiplexing";
+
+/// A core's jobs that convert writes at a time. A round may wake thousands, and requests need the blocking pool too.
+const CONVERSIONS_MAX: usize = 4;
+
+/// The limits that all change feeds of a node share.
+pub struct CdcLimits {
+    config: CdcConfig,
+    scans: Arc<Semaphore>,
+    scan_rate: TokenBucket,
+    memory: Arc<NodeQuota>,
+}
+
+impl CdcLimits {
+    /// Creates the limits of a node.
+    pub fn new(config: CdcConfig) -> Arc<CdcLimits> {
+        let scan_rate = TokenBucket::new(config.scan_bytes_per_second, config.scan_bytes_per_second / 10);
+        Arc::new(CdcLimits {
+            config,
+            scans: Semaphore::new(config.scans),
+            scan_rate,
+            memory: NodeQuota::new(config.memory_bytes),
+        })
+    }
+}
+
+/// One core's instance of the service. It runs no task while it has no subscription.
+pub struct CdcEndpoint {
+    service: Rc<TikvService>,
+    limits: Arc<CdcLimits>,
+    resolver: Rc<Resolver>,
+    conversions: Arc<Semaphore>,
+}
+
+impl CdcEndpoint {
+    /// Creates the endpoint for the core of `service`.
+    pub fn new(service: &Rc<TikvService>, limits: Arc<CdcLimits>) -> Rc<CdcEndpoint> {
+        Rc::new(CdcEndpoint {
+            service: service.clone(),
+            resolver: Resolver::new(service, limits.config.interval),
+            conversions: Semaphore::new(CONVERSIONS_MAX),
+            limits,
+        })
+    }
+
+    /// Adds the service to `router`.
+    pub fn add_to(self: &Rc<Self>, router: net::Router) -> net::Router {
+        router.add(Rc::new(ChangeDataService::new(self.clone())))
+    }
+
+    /// Serves the contents of a [`Control::Subscribe`](shard::Control::Subscribe).
+    pub fn subscribe(self: &Rc<Self>, registration: Box<dyn Any + Send>) {
+        let registration = registration.downcast().expect("only streams send registrations");
+        executor::spawn_local(Class::Foreground, subscription::serve(self.clone(), registration));
+    }
+}
+
+impl ChangeData for CdcEndpoint {
+    async fn event_feed(
+        &self,
+        _: CallContext,
+        requests: Inbound<ChangeDataRequest>,
+        responses: Outbound<ChangeDataEvent>,
+    ) -> Result<(), Status> {
+        stream::serve(self, false, requests, responses).await
+    }
+
+    async fn event_feed_v2(
+        &self,
+        cx: CallContext,
+        requests: Inbound<ChangeDataRequest>,
+        responses: Outbound<ChangeDataEvent>,
+    ) -> Result<(), Status> {
+        let features = cx.metadata.get_str("features").unwrap_or_default();
+        let mut features = features.split(',').map(str::trim).filter(|name| !name.is_empty());
+        if features.clone().any(|name| name != MULTIPLEXING) {
+            return Err(Status::unimplemented(format!("the only supported feature is {MULTIPLEXING}")));
+        }
+        stream::serve(self, features.next().is_some(), requests, responses).await
+    }
+}

@@ -1,0 +1,124 @@
+//! The rounds in which a core advances the resolved timestamps of its subscriptions.
+//!
+//! A round gets a timestamp from PD, and makes all later commits of this core land above it. A lease after that proves
+//! the same for later leaders. Only the writes in flight and the stored locks can then still commit below it.
+
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use executor::Class;
+use mvcc::txn::TimeStamp;
+use shard::read::TapStatus;
+use shard::{ApiMode, InjectedBug};
+
+use super::feed::Feed;
+use crate::TikvService;
+use crate::state::concurrency_manager::PD_TIMEOUT;
+
+const FEEDS_PER_SLICE: usize = 256;
+
+/// The least pause between rounds for each subscription, which bounds their share of the core.
+const PAUSE_PER_FEED: Duration = Duration::from_micros(50);
+
+pub(super) struct Resolver {
+    service: Rc<TikvService>,
+    interval: Duration,
+    /// The feeds that no round has visited yet.
+    added: RefCell<Vec<Weak<Feed>>>,
+    is_running: Cell<bool>,
+}
+
+impl Resolver {
+    pub(super) fn new(service: &Rc<TikvService>, interval: Duration) -> Rc<Resolver> {
+        Rc::new(Resolver {
+            service: service.clone(),
+            interval,
+            added: RefCell::default(),
+            is_running: Cell::new(false),
+        })
+    }
+
+    /// Includes `feed` in the rounds for as long as it exists.
+    pub(super) fn add(self: &Rc<Self>, feed: &Rc<Feed>) {
+        self.added.borrow_mut().push(Rc::downgrade(feed));
+        if !self.is_running.replace(true) {
+            executor::spawn_local(Class::Foreground, self.clone().run());
+        }
+    }
+
+    async fn run(self: Rc<Self>) {
+        let mut feeds = self.added.take();
+        while !feeds.is_empty() {
+            let next = executor::now() + self.interval.max(PAUSE_PER_FEED * feeds.len() as u32);
+            self.run_round(&feeds).await;
+            executor::sleep(next.since(executor::now().min(next))).await;
+            feeds.extend(self.added.take());
+            feeds.retain(|feed| feed.strong_count() > 0);
+        }
+        self.service.cdc.lag_seconds.set(0);
+        self.is_running.set(false);
+    }
+
+    async fn run_round(self: &Rc<Self>, feeds: &[Weak<Feed>]) {
+        let (fresh, mut oldest) = (self.fetch_timestamp().await, TimeStamp::MAX);
+        for slice in feeds.chunks(FEEDS_PER_SLICE) {
+            for feed in slice.iter().filter_map(Weak::upgrade) {
+                self.visit(&feed, fresh);
+                oldest = oldest.min(feed.resolved.get());
+            }
+            executor::yield_now().await;
+        }
+        let now_ms = fresh.map_or_else(|| executor::unix_time().seconds() * 1000, TimeStamp::millis);
+        self.service.cdc.lag_seconds.set(now_ms.saturating_sub(oldest.millis()) / 1000);
+    }
+
+    /// Returns a fresh timestamp, above which this core chooses all its commit timestamps from now on.
+    async fn fetch_timestamp(&self) -> Option<TimeStamp> {
+        let TikvService { host, concurrency, causal_ts, .. } = &*self.service;
+        let fresh = match host.node.api {
+            ApiMode::V2 => TimeStamp(causal_ts.renew(host, PD_TIMEOUT).await?),
+            _ => concurrency.fetch(host, PD_TIMEOUT).await.ok()?,
+        };
+        concurrency.update_max_ts(fresh);
+        Some(fresh)
+    }
+
+    fn visit(self: &Rc<Self>, feed: &Rc<Feed>, fresh: Option<TimeStamp>) {
+        let status = feed.check();
+        if status.is_err() || feed.has_writes() {
+            feed.inbox.wake.notify();
+        }
+        let (Ok(status), Some(fresh)) = (status, fresh) else { return };
+        if status.has_lease {
+            self.advance(feed, &status, fresh);
+        } else if !feed.is_confirming.replace(true) {
+            // A region without a quorum must not delay the others.
+            executor::spawn_local(Class::Foreground, self.clone().confirm(feed.clone(), fresh));
+        }
+    }
+
+    async fn confirm(self: Rc<Self>, feed: Rc<Feed>, fresh: TimeStamp) {
+        if feed.check().is_ok()
+            && shard::read::confirm_leadership(feed.tap.shard(), feed.subscriber.region).await.is_ok()
+            && let Ok(status) = feed.check()
+        {
+            self.advance(&feed, &status, fresh);
+        }
+        feed.is_confirming.set(false);
+    }
+
+    fn advance(&self, feed: &Feed, status: &TapStatus, fresh: TimeStamp) {
+        if status.is_in_flashback && !feed.has_bug(InjectedBug::FeedIgnoresFlashback) {
+            return;
+        }
+        let in_flight = if feed.selection.is_raw {
+            let oldest = self.service.causal_ts.oldest_write(feed.subscriber.region);
+            oldest.map(|ts| TimeStamp(ts).prev()).filter(|_| !feed.has_bug(InjectedBug::FeedIgnoresRawWrites))
+        } else {
+            let oldest = self.service.concurrency.min_lock_ts(&feed.selection.start, &feed.selection.end);
+            oldest.filter(|_| !feed.has_bug(InjectedBug::FeedIgnoresMemoryLocks))
+        };
+        feed.advance(in_flight.map_or(fresh, |oldest| oldest.min(fresh)));
+    }
+}

@@ -1,0 +1,158 @@
+//! The queue from all cores to one stream. Sending never waits, and the memory quota bounds it.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+
+use base::RegionId;
+use bytes::Bytes;
+use executor::{MailboxReceiver, MailboxSender};
+use mvcc::txn::TimeStamp;
+
+use super::CdcLimits;
+use super::error::FeedError;
+use super::quota::{Account, Charge};
+use crate::types::semaphore::Semaphore;
+
+/// The memory of a queued message besides its rows.
+const MESSAGE_BYTES: usize = 128;
+
+/// The memory of a subscription without locks or changes.
+const SUBSCRIPTION_BYTES: usize = 2048;
+
+/// The size at which a batch ends.
+const BATCH_BYTES: usize = 128 << 10;
+
+pub(super) enum Payload {
+    /// An encoded `ChangeDataEvent`.
+    Rows(Bytes),
+    Resolved(TimeStamp),
+    End(Box<FeedError>),
+}
+
+impl Payload {
+    fn bytes(&self) -> usize {
+        MESSAGE_BYTES + if let Payload::Rows(rows) = self { rows.len() } else { 0 }
+    }
+}
+
+pub(super) struct Message {
+    pub(super) subscriber: Arc<Subscriber>,
+    pub(super) payload: Payload,
+    _charge: Option<Charge>,
+}
+
+pub(super) struct Sink {
+    /// The account for changes. Locks and subscriptions have their own, so that they cannot keep all rows from passing.
+    pub(super) quota: Arc<Account>,
+    pub(super) lock_quota: Arc<Account>,
+    subscription_quota: Arc<Account>,
+    /// Limits the stream's places in the node's queue of scans.
+    pub(super) scans: Arc<Semaphore>,
+    queue: mpsc::Sender<Message>,
+    queued_bytes: AtomicUsize,
+    wake: MailboxSender<()>,
+}
+
+pub(super) struct Receiver {
+    pub(super) sink: Arc<Sink>,
+    queue: mpsc::Receiver<Message>,
+    woken: MailboxReceiver<()>,
+}
+
+impl Receiver {
+    pub(super) fn new(limits: &CdcLimits) -> Receiver {
+        let [quota, lock_quota, subscription_quota] = [(); 3].map(|()| limits.memory.open_account());
+        let ((sender, queue), (wake, woken)) = (mpsc::channel(), executor::mailbox(1));
+        Receiver {
+            sink: Arc::new(Sink {
+                quota,
+                lock_quota,
+                subscription_quota,
+                scans: Semaphore::new(limits.config.scans),
+                queue: sender,
+                queued_bytes: AtomicUsize::new(0),
+                wake,
+            }),
+            queue,
+            woken,
+        }
+    }
+
+    /// Waits for messages, and returns them in order.
+    pub(super) async fn next_batch(&mut self) -> Vec<Message> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < BATCH_BYTES {
+            match self.queue.try_recv() {
+                Ok(message) => {
+                    bytes += message.payload.bytes();
+                    batch.push(message);
+                }
+                Err(_) if batch.is_empty() => self.woken.recv().await.expect("the sink has a sender"),
+                Err(_) => break,
+            }
+        }
+        self.sink.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        batch
+    }
+}
+
+/// The client's side of one subscription. Messages name this, not its ids, which a later subscription may reuse.
+pub(super) struct Subscriber {
+    pub(super) region: RegionId,
+    pub(super) request_id: u64,
+    pub(super) sink: Arc<Sink>,
+    is_cancelled: AtomicBool,
+    _charge: Charge,
+}
+
+impl Subscriber {
+    pub(super) fn new(
+        sink: &Arc<Sink>,
+        region: RegionId,
+        request_id: u64,
+        key_bytes: usize,
+    ) -> Result<Arc<Subscriber>, FeedError> {
+        let _charge = sink.subscription_quota.charge(SUBSCRIPTION_BYTES + key_bytes)?;
+        Ok(Arc::new(Subscriber {
+            region,
+            request_id,
+            sink: sink.clone(),
+            is_cancelled: AtomicBool::new(false),
+            _charge,
+        }))
+    }
+
+    pub(super) fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    /// Checks that the client still wants messages.
+    pub(super) fn check(&self) -> Result<(), FeedError> {
+        if self.is_cancelled.load(Ordering::Relaxed) || self.sink.wake.is_closed() {
+            Err(FeedError::Cancelled)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the size of the unsent messages of the whole stream.
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.sink.queued_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn send(self: &Arc<Self>, payload: Payload) -> Result<(), FeedError> {
+        self.sink.quota.charge(payload.bytes()).map(|charge| self.push(payload, Some(charge)))
+    }
+
+    /// Sends the last message, which the subscription's own charge covers.
+    pub(super) fn end(self: &Arc<Self>, error: FeedError) {
+        self.push(Payload::End(Box::new(error)), None);
+    }
+
+    fn push(self: &Arc<Self>, payload: Payload, _charge: Option<Charge>) {
+        self.sink.queued_bytes.fetch_add(payload.bytes(), Ordering::Relaxed);
+        // The stream may have ended, or have a wake-up pending.
+        let _ = self.sink.queue.send(Message { subscriber: self.clone(), payload, _charge });
+        let _ = self.sink.wake.try_send(());
+    }
+}

@@ -1,0 +1,268 @@
+//! The task of one subscription, on its region's core. The blocking pool reads and encodes all rows.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::keys;
+use bytes::Bytes;
+use cdc::{Capture, IncrementalScan, Rows, Selection};
+use engine::RegionView;
+use executor::{Class, PoolDrop};
+use mvcc::ReadError;
+use mvcc::txn::TimeStamp;
+use proto::cdcpb::{self, ChangeDataEvent, event};
+use proto::kvrpcpb::Context;
+use proto::metapb::RegionEpoch;
+use shard::read::Tap;
+use shard::{InjectedBug, RangePlan, RegionError};
+
+use super::CdcEndpoint;
+use super::error::FeedError;
+use super::feed::{Feed, Inbox};
+use super::quota::Charge;
+use super::sink::{Payload, Subscriber};
+use crate::request::start_repair_on;
+use crate::state::backup_metrics::{Tracked, add};
+use crate::state::concurrency_manager::{PD_TIMEOUT, busy};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a registration waits for an election, a merge or an engine write.
+const TRANSITION_WAIT: Duration = Duration::from_millis(100);
+
+/// A scan pauses while its stream has this many steps unsent.
+const UNSENT_STEPS_MAX: usize = 8;
+
+/// A scan that is paused for this long ends, because other scans need its permit.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delays an error that is likely to recur, because TiCDC registers again at once.
+const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
+/// A valid request, on its way to the core of its region.
+pub(super) struct Registration {
+    pub(super) subscriber: Arc<Subscriber>,
+    pub(super) epoch: Option<RegionEpoch>,
+    pub(super) selection: Selection,
+    pub(super) checkpoint: TimeStamp,
+}
+
+/// Serves a subscription, and tells its client why it has ended.
+pub(super) async fn serve(endpoint: Rc<CdcEndpoint>, registration: Box<Registration>) {
+    let (metrics, region) = (&endpoint.service.cdc, registration.subscriber.region);
+    let _tracked = Tracked::new(&metrics.subscriptions);
+    let error = match Box::pin(Subscription::start(&endpoint, &registration)).await {
+        Ok(subscription) => subscription.follow().await,
+        Err(error) => error,
+    };
+    if matches!(error, FeedError::Read(ReadError::Corrupt(_))) {
+        Box::pin(start_repair_on(&endpoint.service.host, region)).await;
+    }
+    if matches!(error, FeedError::Congested | FeedError::Read(_) | FeedError::Refused(_)) {
+        add(if matches!(error, FeedError::Congested) { &metrics.congested } else { &metrics.failures }, 1);
+        tracing::warn!(%region, ?error, "a subscription to changes has failed");
+        executor::sleep(FAILURE_PAUSE).await;
+    }
+    registration.subscriber.end(error);
+}
+
+struct Subscription<'a> {
+    endpoint: &'a CdcEndpoint,
+    feed: Rc<Feed>,
+    capture: Capture,
+    lock_charge: Charge,
+}
+
+impl<'a> Subscription<'a> {
+    /// Taps the region and completes the incremental scan.
+    async fn start(endpoint: &'a CdcEndpoint, registration: &Registration) -> Result<Subscription<'a>, FeedError> {
+        // A wrong registration fails before the queue. A right one keeps neither a snapshot nor writes while in it.
+        open_when_settled(endpoint, registration).await?;
+        let waiting = Tracked::new(&endpoint.service.cdc.waiting_scans);
+        let subscriber = &registration.subscriber;
+        let _place = subscriber.sink.scans.acquire().await;
+        wait_for_client(endpoint, subscriber).await?;
+        if registration.selection.is_raw && !endpoint.service.causal_ts.is_above(registration.checkpoint.0) {
+            // An old batch would put the next writes below the checkpoint.
+            let renewed = endpoint.service.causal_ts.renew(&endpoint.service.host, PD_TIMEOUT).await;
+            renewed.ok_or_else(|| busy("PD did not respond in time".into()))?;
+        }
+        let _permit = endpoint.limits.scans.acquire().await;
+        drop(waiting);
+        let (feed, plan) = open_when_settled(endpoint, registration).await?;
+        let scan = IncrementalScan::new(feed.tap.view()?.fill_cache(false), &feed.selection, registration.checkpoint);
+        endpoint.resolver.add(&feed);
+        let lock_charge = subscriber.sink.lock_quota.force(0);
+        let mut subscription =
+            Subscription { endpoint, capture: Capture::new(feed.selection.clone()), feed, lock_charge };
+        subscription.scan(&plan, scan).await?;
+        Ok(subscription)
+    }
+
+    async fn scan(&mut self, plan: &RangePlan, mut scan: IncrementalScan<RegionView>) -> Result<(), FeedError> {
+        let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
+        while !scan.is_done() {
+            let room = executor::timeout(STALL_TIMEOUT, wait_for_client(self.endpoint, &self.feed.subscriber));
+            room.await.map_err(|_| FeedError::Congested)??;
+            if scan.has_read_locks() && self.feed.has_writes() {
+                base::rare::reached("write during an incremental scan");
+                self.convert_writes().await?;
+            }
+            let (mut capture, subscriber) = (std::mem::take(&mut self.capture), self.feed.subscriber.clone());
+            let step =
+                move || (scan.step(&mut capture, step_bytes).map(|rows| Output::new(&subscriber, rows)), capture, scan);
+            let output;
+            (output, self.capture, scan) = plan.run(step).await.map_err(RegionError::from)?;
+            let pause = limits.scan_rate.take(executor::now(), self.send(output)? as u64);
+            if !pause.is_zero() {
+                executor::sleep(pause).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends rows and resolved timestamps until the subscription ends.
+    async fn follow(mut self) -> FeedError {
+        loop {
+            // The bound comes first: the writes that it rests on are then in the inbox.
+            let bound = self.feed.bound.take();
+            if let Err(error) = Box::pin(self.convert_writes()).await {
+                return error;
+            }
+            let oldest_lock = self.capture.oldest_lock().filter(|_| !self.feed.has_bug(InjectedBug::FeedIgnoresLocks));
+            let limit = oldest_lock.unwrap_or(TimeStamp::MAX);
+            if let Some(bound) = bound {
+                self.feed.resolve(bound.min(limit));
+            }
+            self.feed.idle_limit.set(Some(limit));
+            self.feed.inbox.wake.notified().await;
+            self.feed.idle_limit.set(None);
+        }
+    }
+
+    /// Sends the rows of the writes that are in the inbox now.
+    async fn convert_writes(&mut self) -> Result<(), FeedError> {
+        self.feed.check()?;
+        let (mut writes, step_bytes) = (self.feed.inbox.take().into_iter(), self.endpoint.limits.config.step_bytes);
+        let mut charges = Vec::new();
+        while writes.len() > 0 || !self.capture.is_idle() {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            if self.capture.is_idle() {
+                charges.clear();
+                while bytes < step_bytes
+                    && let Some((write, charge)) = writes.next()
+                {
+                    bytes += write.bytes();
+                    batch.push(write);
+                    charges.push(charge);
+                }
+            }
+            let (mut capture, subscriber) = (std::mem::take(&mut self.capture), self.feed.subscriber.clone());
+            let (view, resolved) = (self.feed.tap.view()?, self.feed.resolved.get());
+            let step = move || {
+                batch.iter().for_each(|write| capture.push(write.changes()));
+                (capture.step(&view, resolved, step_bytes).map(|rows| Output::new(&subscriber, rows)), capture)
+            };
+            let output;
+            let _permit = self.endpoint.conversions.acquire().await;
+            (output, self.capture) = executor::blocking(Class::Foreground, step).await;
+            self.send(output)?;
+        }
+        Ok(())
+    }
+
+    /// Sends the rows of a step if all that it has read was intact. Returns their size.
+    fn send(&mut self, output: Result<Output, ReadError>) -> Result<usize, FeedError> {
+        self.feed.check()?;
+        self.check_horizon()?;
+        let (Output { encoded, rows, late_versions }, metrics) = (output?, &self.endpoint.service.cdc);
+        self.lock_charge.resize(self.capture.lock_bytes())?;
+        let bytes = encoded.len();
+        if rows > 0 {
+            self.feed.subscriber.send(Payload::Rows(encoded))?;
+        }
+        add(&metrics.rows, rows);
+        add(&metrics.late_versions, late_versions);
+        Ok(bytes)
+    }
+
+    /// Compaction filters ignore engine snapshots, so this follows each read.
+    fn check_horizon(&self) -> Result<(), FeedError> {
+        let (Selection { start, end, is_raw, .. }, resolved) = (&self.feed.selection, self.feed.resolved.get().0);
+        let horizon = self.feed.tap.shard().ctx.engine.gc_context().horizons().max_in_range(start, end).read_ts;
+        if horizon <= resolved || *is_raw {
+            return Ok(());
+        }
+        Err(FeedError::Refused(format!("GC has removed changes up to {horizon}, beyond the checkpoint {resolved}")))
+    }
+}
+
+impl Drop for Subscription<'_> {
+    fn drop(&mut self) {
+        let is_large = self.capture.lock_bytes() > self.endpoint.limits.config.step_bytes;
+        drop(PoolDrop::new(is_large, std::mem::take(&mut self.capture)));
+    }
+}
+
+/// The result of a step.
+struct Output {
+    encoded: Bytes,
+    rows: u64,
+    late_versions: u64,
+}
+
+impl Output {
+    fn new(subscriber: &Subscriber, Rows { rows: entries, late_versions, .. }: Rows) -> Output {
+        let (rows, event) = (entries.len() as u64, Some(event::Event::Entries(event::Entries { entries })));
+        let events =
+            vec![cdcpb::Event { region_id: subscriber.region.0, request_id: subscriber.request_id, index: 0, event }];
+        Output { encoded: proto::rpc::encode(&ChangeDataEvent { events, resolved_ts: None }), rows, late_versions }
+    }
+}
+
+async fn wait_for_client(endpoint: &CdcEndpoint, subscriber: &Subscriber) -> Result<(), FeedError> {
+    while subscriber.queued_bytes() > UNSENT_STEPS_MAX * endpoint.limits.config.step_bytes {
+        subscriber.check()?;
+        executor::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn open_when_settled(
+    endpoint: &CdcEndpoint,
+    registration: &Registration,
+) -> Result<(Rc<Feed>, RangePlan), FeedError> {
+    use RegionError::{Merging, NeedsReroute, ServerIsBusy};
+    let (mut pause, mut waited) = (Duration::from_millis(1), Duration::ZERO);
+    loop {
+        match open(endpoint, registration) {
+            Err(FeedError::Region(NeedsReroute(_) | Merging(_) | ServerIsBusy { .. })) if waited < TRANSITION_WAIT => {}
+            result => return result,
+        }
+        executor::sleep(pause).await;
+        (waited, pause) = (waited + pause, pause * 2);
+    }
+}
+
+fn open(endpoint: &CdcEndpoint, registration: &Registration) -> Result<(Rc<Feed>, RangePlan), FeedError> {
+    let (subscriber, mut selection) = (registration.subscriber.clone(), registration.selection.clone());
+    subscriber.check()?;
+    let shard = endpoint.service.host.local(subscriber.region)?;
+    let context = Context { region_id: subscriber.region.0, region_epoch: registration.epoch, ..Context::default() };
+    let region = shard.read(&context, TimeStamp::ZERO)?.region;
+    selection.start = selection.start.max(region.start_key.clone());
+    if keys::ends_before(&region.end_key, &selection.end) {
+        selection.end = region.end_key.clone();
+    }
+    if !keys::contains(&selection.start, &selection.end, &selection.start) {
+        return Err(FeedError::Refused(format!("the range has no key of region {}", region.id)));
+    }
+    let plan = RangePlan::for_backup(&shard, subscriber.region).map_err(RegionError::from)?;
+    let inbox = Rc::<Inbox>::default();
+    let (queue, quota, range) =
+        (inbox.clone(), subscriber.sink.quota.clone(), (selection.start.clone(), selection.end.clone()));
+    let tap = Tap::open(&shard, &context, range, move |write| queue.push(write, &quota))?;
+    let (resolved, (bound, idle_limit, is_confirming)) = (registration.checkpoint.into(), Default::default());
+    Ok((Rc::new(Feed { subscriber, selection, tap, inbox, resolved, bound, idle_limit, is_confirming }), plan))
+}

@@ -1,0 +1,142 @@
+//! `basalt ctl watch`. It prints timestamps as strings, because many JSON parsers would round them as numbers.
+
+use std::ffi::OsString;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use client::{Change, ChangeFeed, FeedOptions, KeyRange};
+use serde_json::{Value, json};
+
+use super::Keys;
+use super::session::{Mode, Session};
+use crate::ctl::console::note;
+use crate::ctl::escape;
+
+/// Interval at which an idle watch reports its position, a stalled one its cause, and the GC hold is renewed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long GC is held back after the command has been killed.
+const HOLD_SECONDS: i64 = 600;
+
+#[derive(clap::Args)]
+pub(in crate::ctl) struct WatchArgs {
+    /// Start key (inclusive). Defaults to the first key.
+    start: Option<OsString>,
+    /// End key (exclusive). Defaults to no end.
+    end: Option<OsString>,
+    /// Print the changes after this timestamp, such as the last resolved_ts of an earlier run. Defaults to now.
+    #[arg(long, value_name = "TIMESTAMP")]
+    from: Option<u64>,
+    /// Exit after the changes up to this timestamp.
+    #[arg(long, value_name = "TIMESTAMP")]
+    until: Option<u64>,
+    /// Memory for sorting changes, in MiB. A larger backlog is read several times.
+    #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..))]
+    sort_memory: u32,
+}
+
+pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
+    let (start, end) =
+        (keys.parse_key(&args.start.unwrap_or_default())?, keys.parse_key(&args.end.unwrap_or_default())?);
+    let session = &keys.args.client(keys.cluster).await?;
+    ensure!(!session.scope.is_plain(), "raw keys have no history under API V1; add --txn for transactional keys");
+    let range = KeyRange { start: session.scope.full_key(&start), end: session.scope.full_end(&end) };
+    ensure!(!range.is_empty(), "the start key must be below the end key");
+    let now = session.stores.timestamp().await?;
+    let (checkpoint, until) = (args.from.unwrap_or(now), args.until.unwrap_or(u64::MAX));
+    ensure!(checkpoint <= now, "--from is in the future; the current timestamp is {now}");
+    ensure!(checkpoint <= until, "--until must not be before --from, which is {checkpoint}");
+    let own_safe_points = match session.scope.keyspace {
+        Some(_) => session.stores.pd.keyspace_safe_points().await?,
+        None => Vec::new(),
+    };
+    let gc_keyspace = session.scope.keyspace.filter(|id| own_safe_points.iter().any(|(other, _)| other == id));
+    let watch = Watch { keys, session, service: format!("basalt-watch-{now}"), gc_keyspace };
+    let options = FeedOptions {
+        range,
+        is_raw: session.scope.mode == Mode::Raw,
+        checkpoint,
+        sort_bytes: (args.sort_memory as usize) << 20,
+    };
+    let result = watch.follow(ChangeFeed::new(&session.stores, options), until).await;
+    // The hold also expires by itself.
+    drop(session.stores.pd.set_service_safe_point(gc_keyspace, &watch.service, checkpoint, 0).await);
+    result
+}
+
+struct Watch<'a> {
+    keys: &'a Keys<'a>,
+    session: &'a Session,
+    /// The id of the service safe point.
+    service: String,
+    /// Set if the keyspace has its own safe point.
+    gc_keyspace: Option<u32>,
+}
+
+impl Watch<'_> {
+    async fn follow(&self, mut feed: ChangeFeed<'_>, until: u64) -> Result<()> {
+        let mut position = feed.resolved();
+        self.hold_gc(position).await?;
+        let (mut reported, mut reported_at) = (position, executor::clocks().boottime);
+        let start = position;
+        while position < until && !self.keys.console.is_closed() {
+            let mut changes = feed.next().await?;
+            changes.retain(|change| change.commit_ts <= until);
+            let is_due = executor::clocks().boottime.since(reported_at) >= REPORT_INTERVAL;
+            if is_due {
+                // This precedes the output, because the hold may have expired while a reader blocked it.
+                self.hold_gc(position).await?;
+                if feed.resolved() == reported {
+                    note(&format!("no progress: {}", feed.last_failure().unwrap_or("waiting for the stores")));
+                }
+                (reported, reported_at) = (feed.resolved(), executor::clocks().boottime);
+            }
+            let is_first = std::mem::replace(&mut position, feed.resolved().min(until)) == start;
+            // Until all stores have advanced the feed, a raw write may get a cached timestamp below its start.
+            if position > start && (is_first || is_due || !changes.is_empty() || position == until) {
+                self.print(&changes, position)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for PD without limit, since the stores cannot advance the feed without it either.
+    async fn hold_gc(&self, ts: u64) -> Result<()> {
+        let stores = &self.session.stores;
+        let attempt = async || {
+            let lowest = stores.pd.set_service_safe_point(self.gc_keyspace, &self.service, ts, HOLD_SECONDS).await?;
+            Ok(if self.gc_keyspace.is_none() { lowest.max(stores.pd.gc_safe_point().await?) } else { lowest })
+        };
+        let safe_point = loop {
+            match stores.retry("hold GC back", attempt).await {
+                Err(error @ client::Error::Stalled { .. }) => note(&error.to_string()),
+                result => break result?,
+            }
+        };
+        ensure!(safe_point <= ts, "GC has passed timestamp {ts}; only the changes after {safe_point} are kept");
+        Ok(())
+    }
+
+    fn print(&self, changes: &[Change], resolved: u64) -> Result<()> {
+        let mut lines =
+            changes.iter().map(|change| self.describe(change)).chain([json!({ "resolved_ts": resolved.to_string() })]);
+        lines.try_for_each(|line| self.keys.console.print(&(escape::json(&line) + "\n")))
+    }
+
+    fn describe(&self, change: &Change) -> Value {
+        let (key, op) =
+            (self.session.scope.user_key(&change.key), if change.value.is_some() { "put" } else { "delete" });
+        let mut line =
+            json!({ "commit_ts": change.commit_ts.to_string(), "op": op, "key": self.keys.console.key(key) });
+        if let Some(value) = &change.value {
+            self.keys.set_value(&mut line, "value", value);
+        }
+        if !change.old_value.is_empty() {
+            self.keys.set_value(&mut line, "old_value", &change.old_value);
+        }
+        if change.expires != 0 {
+            line["expires_at"] = change.expires.into();
+        }
+        line
+    }
+}

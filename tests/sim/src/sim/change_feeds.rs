@@ -1,0 +1,138 @@
+//! Subscribers that follow the workloads through the real client, which fails on a commit behind its resolved timestamp.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ::client::{Change, ChangeFeed, Client, FeedOptions, KeyRange, LockPolicy, Timeouts};
+use base::Prng;
+use bytes::Bytes;
+use checkers::txn::Txn;
+use pd_client::PdClient;
+use proto::kvrpcpb::ApiVersion;
+
+use super::Feature;
+use super::pd_group::PD_ENDPOINTS;
+use super::workload::History;
+
+const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(3), retry: Duration::from_secs(5) };
+
+/// What one subscriber has received.
+struct Received {
+    range: KeyRange,
+    resolved: u64,
+    changes: Vec<Change>,
+}
+
+/// The subscribers of a run, and the changes that they must receive.
+#[derive(Default)]
+pub(super) struct ChangeFeeds {
+    /// Keys, commit timestamps and values. The timestamp of a raw write is unknown, and 0.
+    expected: RefCell<BTreeSet<(Bytes, u64, Option<Bytes>)>>,
+    started: Cell<usize>,
+    finished: RefCell<Vec<Received>>,
+    is_ending: Cell<bool>,
+}
+
+impl ChangeFeeds {
+    pub(super) fn expect(&self, key: &Bytes, commit_ts: u64, value: Option<Bytes>) {
+        if self.started.get() > 0 {
+            self.expected.borrow_mut().insert((key.clone(), commit_ts, value));
+        }
+    }
+
+    /// Excuses the changes of keys whose history is destroyed.
+    pub(super) fn forget(&self, prefix: &[u8]) {
+        self.expected.borrow_mut().retain(|(key, ..)| !key.starts_with(prefix));
+    }
+
+    /// Makes the subscribers catch up and stop. Returns whether they have.
+    pub(super) fn finish(&self) -> bool {
+        self.is_ending.set(true);
+        self.finished.borrow().len() == self.started.get()
+    }
+
+    /// Checks that the subscribers of `txns` have exactly their commits, with the right old values.
+    pub(super) fn check_transactions(&self, txns: &[Txn]) {
+        let mut commits = BTreeMap::new();
+        for (txn, commit_ts) in txns.iter().filter_map(|txn| Some((txn, txn.commit_ts()?))) {
+            commits.extend(txn.writes.iter().map(|(key, value)| ((commit_ts, key.clone()), value.clone())));
+        }
+        for feed in self.finished.borrow().iter().filter(|feed| feed.range.start == checkers::keys::FIRST) {
+            let (mut received, mut values) = (feed.changes.iter(), BTreeMap::new());
+            for ((commit_ts, key), value) in commits.clone().into_iter().take_while(|((ts, _), _)| *ts <= feed.resolved)
+            {
+                let old_value = values.insert(key.clone(), value.clone()).flatten().unwrap_or_default();
+                assert_eq!(
+                    received.next(),
+                    Some(&Change { commit_ts, key, value, old_value, expires: 0 }),
+                    "a feed differs"
+                );
+            }
+            assert_eq!(received.next(), None, "a feed has a change that was not committed");
+        }
+    }
+
+    fn check_expected(&self, Received { range, changes, .. }: &Received, is_raw: bool) {
+        assert!(changes.is_sorted_by(|a, b| (a.commit_ts, &a.key) < (b.commit_ts, &b.key)), "a feed is out of order");
+        let entry =
+            |change: &Change| (change.key.clone(), if is_raw { 0 } else { change.commit_ts }, change.value.clone());
+        let (received, expected) = (changes.iter().map(entry).collect(), self.expected.borrow());
+        let missed =
+            expected.difference(&received).find(|(key, ..)| base::keys::contains(&range.start, &range.end, key));
+        assert_eq!(missed, None, "a feed has missed a change");
+    }
+}
+
+/// Returns the ranges of a run's subscribers.
+pub(super) fn ranges(history: &History) -> Vec<KeyRange> {
+    let has = |feature| history.plan.has(feature);
+    let ranges = [
+        (has(Feature::Transactions), KeyRange::new(checkers::keys::FIRST.as_bytes(), checkers::keys::LAST.as_bytes())),
+        (has(Feature::Tables), KeyRange::of_keyspace(b'x', 0)),
+        (has(Feature::Raw), KeyRange::of_keyspace(b'r', 0)),
+    ];
+    ranges.into_iter().filter_map(|(is_used, range)| (is_used && has(Feature::ChangeFeeds)).then_some(range)).collect()
+}
+
+/// Returns the task of a subscriber. Now and then it stops reading, or starts anew from its resolved timestamp.
+pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) -> impl Future<Output = ()> {
+    history.feeds.started.update(|count| count + 1);
+    let (hold, checkpoint, is_raw) = (history.gc_holds.hold(), history.gc_holds.safe_point(), range.start[0] == b'r');
+    let sort_bytes = if prng.one_in(3) { 30_000 } else { usize::MAX };
+    async move {
+        let client = Box::pin(connect(&history)).await;
+        let open =
+            |checkpoint| ChangeFeed::new(&client, FeedOptions { range: range.clone(), is_raw, checkpoint, sort_bytes });
+        let (mut feed, mut changes, mut end) = (open(checkpoint), Vec::new(), None);
+        while end.is_none_or(|end| feed.resolved() < end) {
+            changes.extend(feed.next().await.expect("a feed fails"));
+            hold.raise(feed.resolved());
+            match prng.below(100) {
+                _ if end.is_some() => tracing::debug!(%range, cause = feed.last_failure(), "a feed catches up"),
+                // A delayed request may have left a lock that never expires.
+                _ if history.feeds.is_ending.get() => {
+                    (feed.lock_policy, end) = (LockPolicy::Force, client.timestamp().await.ok())
+                }
+                0 => feed = open(feed.resolved()),
+                1 => executor::sleep(Duration::from_millis(prng.below(2000))).await,
+                _ => {}
+            }
+        }
+        let received = Received { range, resolved: feed.resolved(), changes };
+        history.feeds.check_expected(&received, is_raw);
+        history.feeds.finished.borrow_mut().push(received);
+    }
+}
+
+async fn connect(history: &History) -> Client {
+    let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();
+    let api = if history.plan.has(Feature::ApiV2) { ApiVersion::V2 } else { ApiVersion::V1 };
+    loop {
+        match PdClient::connect(&endpoints, Default::default()).await {
+            Ok(pd) => return Client::new(pd, Default::default(), api, TIMEOUTS),
+            Err(_) => executor::sleep(Duration::from_millis(200)).await,
+        }
+    }
+}
