@@ -35,7 +35,7 @@ pub fn parse_url(url: &str) -> Result<StorageBackend> {
 
 /// Completes an S3 backend from this process's environment, so that the stores receive the client's credentials.
 ///
-/// Unless the backend has keys, they come from `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`.
+/// Without keys or a profile, it gets `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`.
 /// Unless it has a region, that comes from `AWS_REGION` or `AWS_DEFAULT_REGION`.
 pub fn add_env_credentials(backend: &mut StorageBackend) {
     if let Some(Backend::S3(s3)) = &mut backend.backend {

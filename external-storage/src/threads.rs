@@ -4,7 +4,8 @@
 //! One thread drives a tokio runtime's sockets and timers. The calls run on that runtime's blocking threads. Results
 //! return through a mailbox, because the wakers of some executor backends must not leave their thread.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::cell::RefCell;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use executor::Class;
 use tokio::runtime::{Builder, Handle};
@@ -24,6 +25,16 @@ static RUNTIME: OnceLock<Handle> = OnceLock::new();
 
 static CALLS: Semaphore = Semaphore::const_new(CALLS_MAX);
 
+thread_local! {
+    /// Alive while a task waits for this thread's call.
+    static CALLER: RefCell<Option<Weak<()>>> = const { RefCell::new(None) };
+}
+
+/// Returns whether nothing waits for this thread's call. It should then leave its place to others instead of retrying.
+pub(crate) fn is_abandoned() -> bool {
+    CALLER.with_borrow(|caller| caller.as_ref().is_some_and(|caller| caller.strong_count() == 0))
+}
+
 /// Runs `call` on a storage thread. Once submitted, it runs even if the future is dropped.
 pub(crate) async fn run<T: Send + 'static>(call: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     if sim::is_active() {
@@ -35,7 +46,8 @@ pub(crate) async fn run<T: Send + 'static>(call: impl FnOnce() -> Result<T> + Se
         None => executor::blocking(Class::Background, || executor::with_low_priority(start)).await?,
     };
     let (sender, mut receiver) = executor::mailbox(1);
-    submit(runtime, move || drop(sender.try_send(call())));
+    let caller = Arc::new(());
+    submit(runtime, Arc::downgrade(&caller), move || drop(sender.try_send(call())));
     receiver.recv().await.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, "a storage thread panicked")))
 }
 
@@ -44,10 +56,11 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     Handle::current().block_on(future)
 }
 
-fn submit(runtime: &Handle, call: impl FnOnce() + Send + 'static) {
+fn submit(runtime: &Handle, caller: Weak<()>, call: impl FnOnce() + Send + 'static) {
     runtime.spawn(async move {
         let permit = CALLS.acquire().await;
         tokio::task::spawn_blocking(move || {
+            CALLER.set(Some(caller));
             call();
             drop(permit);
         });
@@ -99,7 +112,7 @@ impl<T: Send + 'static> Remote<T> {
 impl<T: Send + 'static> Drop for Remote<T> {
     fn drop(&mut self) {
         if let (Some(value), Some(runtime)) = (self.0.take(), RUNTIME.get()) {
-            submit(runtime, move || drop(value));
+            submit(runtime, Weak::new(), move || drop(value));
         }
     }
 }

@@ -9,6 +9,7 @@ use object_store::client::{HttpClient, HttpConnector};
 use reqwest::{Client, ClientBuilder, redirect};
 use url::{Host, Url};
 
+use super::retry::Transport;
 use crate::{Error, ErrorKind, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,11 +45,15 @@ impl Connector {
         let client = client.map_err(|error| Error::new(ErrorKind::Unavailable, error))?;
         Ok(Connector(shared.get_or_init(|| client).clone()))
     }
+
+    pub(super) fn transport(&self) -> Transport {
+        Transport(self.0.clone())
+    }
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(self.0.clone()))
+        Ok(HttpClient::new(self.transport()))
     }
 }
 
@@ -76,6 +81,9 @@ fn is_loopback(url: &Url) -> bool {
 impl From<object_store::Error> for Error {
     fn from(error: object_store::Error) -> Error {
         use object_store::Error::{InvalidPath, NotFound, PermissionDenied, Unauthenticated};
+        if let Some(own) = error.source().and_then(|source| source.downcast_ref::<Error>()) {
+            return own.clone();
+        }
         let kind = match error {
             NotFound { .. } => ErrorKind::NotFound,
             PermissionDenied { .. } | Unauthenticated { .. } => ErrorKind::PermissionDenied,
@@ -99,13 +107,16 @@ impl From<object_store::Error> for Error {
 
 /// Keeps only the status and the error code of a response. The rest of its body may quote the key and session token.
 fn describe_response(response: &str) -> String {
-    let between = |start: &str, end: &str| Some(response.split_once(start)?.1.split_once(end)?.0);
     let status = response.strip_prefix("non-2xx status code: ").and_then(|rest| rest.split(':').next());
     let mut text = format!("the S3 server answered {}", status.unwrap_or("with an error"));
-    let is_code = |code: &&str| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    if let Some(code) = between("<Code>", "</Code>").filter(is_code) {
+    if let Some(code) = error_code(response) {
         // BR looks for some codes with their tags.
         text += &format!(" <Code>{code}</Code>");
     }
     text
+}
+
+pub(super) fn error_code(response: &str) -> Option<&str> {
+    let (code, _) = response.split_once("<Code>")?.1.split_once("</Code>")?;
+    (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric())).then_some(code)
 }

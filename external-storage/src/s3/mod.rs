@@ -1,6 +1,9 @@
 //! Storage under a prefix of an S3 bucket.
 
+mod assume_role;
 mod http;
+mod profile;
+mod retry;
 mod settings;
 mod upload;
 
@@ -17,6 +20,7 @@ use object_store::{
 };
 use proto::backup::S3;
 
+use self::assume_role::AssumeRole;
 pub(crate) use self::settings::{complete_from_env, process_env, validate};
 use self::upload::Upload;
 use crate::backend::{Backend, CHUNK_BYTES, Entry, Name, Sink, Source};
@@ -39,7 +43,11 @@ impl Bucket {
         static WITH_ROLE: Mutex<Option<(S3, Arc<Bucket>)>> = Mutex::new(None);
         complete_from_env(&mut s3, &process_env);
         validate(&s3)?;
-        if !s3.access_key.is_empty() {
+        if settings::uses_profile(&s3, &process_env) {
+            profile::complete(&mut s3, &process_env)?;
+            validate(&s3)?;
+        }
+        if !s3.access_key.is_empty() && s3.role_arn.is_empty() {
             return Bucket::new(&s3);
         }
         match &mut *WITH_ROLE.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -50,7 +58,11 @@ impl Bucket {
 
     fn new(s3: &S3) -> Result<Arc<Bucket>> {
         let builder = settings::builder(s3, &process_env)?;
-        let client = builder.clone().build()?;
+        let mut client = builder.clone().build()?;
+        if !s3.role_arn.is_empty() {
+            let role = AssumeRole::new(s3, settings::role_endpoint(s3, &process_env)?, client.credentials().clone())?;
+            client = builder.clone().with_credentials(Arc::new(role)).build()?;
+        }
         let mut headers = HeaderMap::new();
         if !s3.acl.is_empty() {
             headers.insert("x-amz-acl", HeaderValue::from_str(&s3.acl).map_err(Error::invalid)?);

@@ -1,9 +1,6 @@
 //! Checks the S3 settings of a request, and turns them into the configuration of a client.
 
-use std::time::Duration;
-
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
-use object_store::{BackoffConfig, RetryConfig};
 use proto::backup::S3;
 use url::{Host, Url};
 
@@ -15,12 +12,7 @@ pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 const DEFAULT_REGION: &str = "us-east-1";
 
-/// A refused connection fails within about 10 s. A silent server fails after two time-outs.
-const RETRY: RetryConfig = RetryConfig {
-    backoff: BackoffConfig { init_backoff: Duration::from_millis(100), max_backoff: Duration::from_secs(3), base: 3. },
-    max_retries: 6,
-    retry_timeout: Duration::from_secs(40),
-};
+const STS_VARIABLE: &str = "AWS_ENDPOINT_URL_STS";
 
 /// The variables with which Kubernetes and ECS give a process its role. A group counts if all are set.
 const ROLE_VARIABLES: [&[&str]; 3] = [
@@ -36,6 +28,7 @@ pub(crate) fn process_env(name: &str) -> Option<String> {
 /// Fills in the keys and region that `s3` lacks.
 pub(crate) fn complete_from_env(s3: &mut S3, env: Env<'_>) {
     if s3.access_key.is_empty()
+        && s3.profile.is_empty()
         && s3.secret_access_key.is_empty()
         && let (Some(key), Some(secret)) = (env("AWS_ACCESS_KEY_ID"), env("AWS_SECRET_ACCESS_KEY"))
     {
@@ -65,11 +58,7 @@ pub(crate) fn validate(s3: &S3) -> Result<()> {
             "sse must be AES256, aws:kms or aws:kms:dsse",
         ),
         (s3.sse_kms_key_id.is_empty() || s3.sse.starts_with("aws:kms"), "sse-kms-key-id needs sse=aws:kms"),
-        (
-            s3.role_arn.is_empty() && s3.external_id.is_empty(),
-            "role-arn and external-id are not supported; pass the role's keys, or run the stores in that role",
-        ),
-        (s3.profile.is_empty(), "an AWS profile is not supported; pass its keys"),
+        (s3.external_id.is_empty() || !s3.role_arn.is_empty(), "external-id needs role-arn"),
         (s3.provider != "ks3-sdk", "the KS3 protocol is not supported; use an s3:// URL with an endpoint"),
     ];
     match rules.into_iter().find(|(holds, _)| !holds) {
@@ -87,7 +76,7 @@ pub(super) fn builder(s3: &S3, env: Env<'_>) -> Result<AmazonS3Builder> {
         .with_endpoint(endpoint.as_str().trim_end_matches('/'))
         .with_virtual_hosted_style_request(is_virtual_hosted(s3, &endpoint))
         .with_http_connector(Connector::new(&endpoint)?)
-        .with_retry(RETRY)
+        .with_retry(super::retry::WHILE_BUSY)
         // Not every compatible server has DeleteObjects.
         .with_disable_bulk_delete(true);
     if s3.object_lock_enabled {
@@ -100,6 +89,7 @@ pub(super) fn builder(s3: &S3, env: Env<'_>) -> Result<AmazonS3Builder> {
         }
     }
     if s3.access_key.is_empty() {
+        let builder = builder.with_config(AmazonS3ConfigKey::StsEndpoint, sts_endpoint(s3, env)?);
         return with_role(builder, &endpoint, env);
     }
     builder = builder.with_access_key_id(&s3.access_key).with_secret_access_key(&s3.secret_access_key);
@@ -115,20 +105,47 @@ fn with_role(builder: AmazonS3Builder, endpoint: &Url, env: Env<'_>) -> Result<A
         let set = |builder, (name, value): (&str, String)| configure(builder, &name.to_ascii_lowercase(), &value);
         return role.into_iter().try_fold(builder, set);
     }
-    let is_aws = endpoint.domain().is_some_and(|host| host.trim_end_matches(".cn").ends_with(".amazonaws.com"));
     let is_disabled = env("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    if is_aws && !is_disabled {
+    if is_aws(endpoint) && !is_disabled {
         return Ok(builder);
     }
     let remedy = "give access-key and secret-access-key, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
     Err(Error::new(ErrorKind::PermissionDenied, format!("there are no S3 credentials; {remedy}")))
 }
 
+/// Returns the STS server of this process. A request cannot choose it, because it receives the pod's token.
+fn sts_endpoint(s3: &S3, env: Env<'_>) -> Result<Url> {
+    let url = Url::parse(&env(STS_VARIABLE).unwrap_or_else(|| aws_url("sts", s3))).ok();
+    let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
+    url.ok_or_else(|| Error::invalid(format!("{STS_VARIABLE} must be an http or https URL")))
+}
+
+/// Returns the server for `AssumeRole`. S3 servers other than AWS serve it themselves.
+pub(super) fn role_endpoint(s3: &S3, env: Env<'_>) -> Result<Url> {
+    let server = endpoint(&S3 { force_path_style: true, ..s3.clone() })?;
+    if is_aws(&server) || env(STS_VARIABLE).is_some() { sts_endpoint(s3, env) } else { Ok(server) }
+}
+
+/// Returns whether the credentials come from a profile. The default one gives way to the role of a pod or container.
+pub(super) fn uses_profile(s3: &S3, env: Env<'_>) -> bool {
+    let has_role = ROLE_VARIABLES.iter().any(|names| names.iter().all(|name| env(name).is_some()));
+    s3.access_key.is_empty() && (!s3.profile.is_empty() || !has_role)
+}
+
+fn is_aws(endpoint: &Url) -> bool {
+    endpoint.domain().is_some_and(|host| host.trim_end_matches(".cn").ends_with(".amazonaws.com"))
+}
+
+fn aws_url(service: &str, s3: &S3) -> String {
+    let suffix = if region(s3).starts_with("cn-") { ".cn" } else { "" };
+    format!("https://{service}.{}.amazonaws.com{suffix}", region(s3))
+}
+
 fn configure(builder: AmazonS3Builder, key: &str, value: &str) -> Result<AmazonS3Builder> {
     Ok(builder.with_config(key.parse::<AmazonS3ConfigKey>()?, value))
 }
 
-fn region(s3: &S3) -> &str {
+pub(super) fn region(s3: &S3) -> &str {
     if s3.region.is_empty() { DEFAULT_REGION } else { &s3.region }
 }
 
@@ -140,8 +157,7 @@ fn is_virtual_hosted(s3: &S3, endpoint: &Url) -> bool {
 /// Returns the server's URL, which includes the bucket for virtual-hosted requests.
 fn endpoint(s3: &S3) -> Result<Url> {
     let malformed = || Error::invalid("the S3 endpoint must be an http or https URL without a user, query or fragment");
-    let suffix = if region(s3).starts_with("cn-") { ".cn" } else { "" };
-    let default = format!("https://s3.{}.amazonaws.com{suffix}", region(s3));
+    let default = aws_url("s3", s3);
     let mut url = Url::parse(if s3.endpoint.is_empty() { &default } else { &s3.endpoint }).map_err(|_| malformed())?;
     let has_extras = !url.username().is_empty() || url.password().or(url.query()).or(url.fragment()).is_some();
     if has_extras || !matches!(url.scheme(), "http" | "https") {
@@ -203,6 +219,18 @@ mod tests {
         for (endpoint, variables, has_role) in cases {
             let role = with_role(AmazonS3Builder::new(), &Url::parse(endpoint).expect("a URL"), &env_of(variables));
             assert_eq!(role.is_ok(), has_role, "{endpoint} with {variables:?}");
+        }
+    }
+
+    #[test]
+    fn the_sts_endpoint_follows_the_region_the_server_and_the_environment() {
+        let cases = [
+            (settings("", "cn-north-1", false), None, "https://sts.cn-north-1.amazonaws.com.cn/"),
+            (settings("http://s3.test", "", false), None, "http://s3.test/"),
+            (settings("http://s3.test", "", false), Some("http://sts.test"), "http://sts.test/"),
+        ];
+        for (s3, variable, expected) in cases {
+            assert_eq!(role_endpoint(&s3, &|_| variable.map(String::from)).map(String::from), Ok(expected.into()));
         }
     }
 }

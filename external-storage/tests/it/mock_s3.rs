@@ -75,6 +75,11 @@ impl State {
         match (method, query.contains("uploadid")) {
             ("get", _) if query.contains("list-type") => return (200, self.list().into()),
             ("get" | "head", _) => return self.objects.get(&key).map_or((404, Vec::new()), |data| (200, data.clone())),
+            ("post", _) if path == "/" && body.ends_with(b"RoleArn=arn%3Ar&DurationSeconds=3600&ExternalId=e") => {
+                let keys = "<AccessKeyId>role-key</AccessKeyId><SecretAccessKey>s</SecretAccessKey>";
+                let credentials = format!("<Credentials>{keys}<SessionToken>role-token</SessionToken></Credentials>");
+                return (200, format!("<R><AssumeRoleResult>{credentials}</AssumeRoleResult></R>").into());
+            }
             ("post", false) => {
                 self.upload = Some(Vec::new());
                 return (200, "<Result><UploadId>7</UploadId></Result>".into());

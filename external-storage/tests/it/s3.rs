@@ -90,3 +90,52 @@ fn a_server_that_stops_midway_fails_the_download() {
         assert_eq!((error.kind(), target.exists()), (ErrorKind::Unavailable, false));
     });
 }
+
+#[test]
+fn a_role_is_assumed_once_and_signs_all_requests() {
+    on_core(async || {
+        let mock = MockS3::start();
+        let storage = open(&mock.url("role-arn=arn:r&external-id=e")).await;
+        mock.state().failure = Some(("/sts/", 403));
+        let error = storage.put("file", "data".into()).await.expect_err("a refusal");
+        assert!(error.kind() == ErrorKind::PermissionDenied && !error.to_string().contains(KEY), "{error}");
+        mock.state().failure = None;
+        storage.put("file", "data".into()).await.expect("a put");
+        assert_eq!(storage.get("file", 9).await, Ok("data".into()));
+        let signers: Vec<_> =
+            mock.state().requests.iter().map(|head| [KEY, "role-key"].map(|key| head.contains(key))).collect();
+        assert_eq!(signers, [[true, false], [true, false], [false, true], [false, true]]);
+    });
+}
+
+#[test]
+fn a_put_outlasts_throttling() {
+    on_core(async || {
+        let mock = MockS3::start();
+        let storage = open(&mock.url("")).await;
+        mock.state().failure = Some(("", 503));
+        let recover = async {
+            executor::sleep(std::time::Duration::from_secs(12)).await;
+            mock.state().failure = None;
+        };
+        assert_eq!(futures_util::future::join(storage.put("file", "data".into()), recover).await.0, Ok(()));
+    });
+}
+
+#[test]
+fn abandoned_calls_and_permanent_errors_are_not_retried() {
+    on_core(async || {
+        let mock = MockS3::start();
+        let storage = open(&mock.url("")).await;
+        mock.state().failure = Some(("/abandoned", 503));
+        // More than may run at once.
+        for _ in 0..40 {
+            futures_util::FutureExt::now_or_never(storage.exists("abandoned"));
+        }
+        assert_eq!(storage.exists("file").await, Ok(false));
+        assert!(mock.state().requests.len() <= 2 * 40 + 1);
+        mock.state().failure = Some(("/refused", 501));
+        assert!(storage.exists("refused").await.is_err_and(|error| error.to_string().contains("501")));
+        assert_eq!(mock.state().requests.iter().filter(|head| head.contains("/refused")).count(), 1);
+    });
+}

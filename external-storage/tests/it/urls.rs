@@ -50,8 +50,7 @@ fn bad_urls_are_refused_without_being_quoted() {
         ("s3://b?force-path-style=SECRET", "true or false"),
         ("s3://b?sse=sse-c", "sse must be"),
         ("s3://b?sse-kms-key-id=k", "needs sse"),
-        ("s3://b?role-arn=r&external-id=SECRET", "not supported"),
-        ("s3://b?profile=p", "not supported"),
+        ("s3://b?external-id=SECRET", "needs role-arn"),
         ("s3://b?use-accelerate-endpoint=true", "not supported"),
     ];
     for (url, text) in cases {
