@@ -5,8 +5,8 @@ use std::time::Duration;
 /// Node-wide settings for change feeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct CdcConfig {
-    /// Interval of resolved timestamps (`cdc.min-ts-interval`). A commit waits for half of it on average.
-    #[default(Duration::from_millis(200))]
+    /// Interval of resolved timestamps (`cdc.min-ts-interval`). A feed over many cores lags by about this much.
+    #[default(Duration::from_millis(100))]
     pub interval: Duration,
     /// Incremental scans that run at a time (`cdc.incremental-scan-concurrency`).
     #[default(6)]
