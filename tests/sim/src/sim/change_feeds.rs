@@ -96,7 +96,7 @@ pub(super) fn ranges(history: &History) -> Vec<KeyRange> {
     ranges.into_iter().filter_map(|(is_used, range)| (is_used && has(Feature::ChangeFeeds)).then_some(range)).collect()
 }
 
-/// Returns the task of a subscriber. Now and then it stops reading, or starts anew from its resolved timestamp.
+/// Returns the task of a subscriber. It occasionally stops reading, or restarts from its resolved timestamp.
 pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) -> impl Future<Output = ()> {
     history.feeds.started.update(|count| count + 1);
     let (hold, checkpoint, is_raw) = (history.gc_holds.hold(), history.gc_holds.safe_point(), range.start[0] == b'r');
