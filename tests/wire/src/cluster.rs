@@ -75,6 +75,13 @@ pub struct Cluster {
     dir: tempfile::TempDir,
 }
 
+/// Replaces port 0 with a reserved one. While a node is down, any other test could get its ephemeral port.
+fn for_restarts(address: &str) -> String {
+    address
+        .strip_suffix(":0")
+        .map_or_else(|| address.to_owned(), |host| format!("{host}:{}", test_support::reserve_address().port()))
+}
+
 fn start_pd(options: &ClusterOptions, dir: &Path) -> (String, Child) {
     let mut command = Command::new(binary());
     let address = format!("{}:0", options.host);
@@ -136,8 +143,8 @@ impl Cluster {
         let number = self.nodes.len();
         self.nodes.push(ClusterNode {
             store_id: 0,
-            address: address.to_string(),
-            status: format!("{host}:0"),
+            address: for_restarts(address),
+            status: for_restarts(&format!("{host}:0")),
             prefix,
             data_dir,
             flags: Vec::new(),
