@@ -60,6 +60,18 @@ impl Group {
         executor::timeout(TIMEOUT, found).await.expect("a leader")
     }
 
+    /// Repeats a transfer through the member `via` until `to` leads. One expires after an election timeout, for example
+    /// while its target still writes a snapshot that it has applied.
+    pub(crate) async fn transfer(&self, via: usize, to: usize) {
+        let transferred = async {
+            while self.leader().await != to {
+                let (status, text) = self.http(via, "POST", &format!("/pd/api/v1/leader/transfer/pd-{to}")).await;
+                assert!(status >= 500 || text == "The transfer command is submitted.", "{status}: {text}");
+            }
+        };
+        executor::timeout(TIMEOUT, Box::pin(transferred)).await.expect("the leadership moves");
+    }
+
     pub(crate) async fn wait_until_leader_known(&self, index: usize, leader: usize) -> pdpb::GetMembersResponse {
         let found = async {
             loop {

@@ -100,9 +100,7 @@ fn any_member_serves_rest_requests() {
             assert_eq!((status, &config["name"]), (200, &group.cluster[leader].0.as_str().into()));
         }
         let to = (leader + 1) % 3;
-        let (status, text) = group.http((leader + 2) % 3, "POST", &format!("/pd/api/v1/leader/transfer/pd-{to}")).await;
-        assert_eq!((status, text), (200, "The transfer command is submitted.".into()));
-        assert_eq!(group.leader().await, to);
+        group.transfer((leader + 2) % 3, to).await;
         assert_eq!(group.http(to, "POST", "/pd/api/v1/leader/transfer/nobody").await.0, 404);
         assert_eq!(group.http(to, "POST", "/pd/api/v1/leader/resign").await.0, 200);
         assert_ne!(group.leader().await, to);
@@ -146,9 +144,7 @@ fn stopped_leader_transfers_and_catches_up_by_snapshot() {
         };
         assert!(executor::timeout(TIMEOUT, revision).await.expect("it catches up") > 12_000_000);
         // As the leader, it serves all the keys.
-        let path = format!("/pd/api/v1/leader/transfer/pd-{first}");
-        assert_eq!(group.http(second, "POST", &path).await.0, 200);
-        assert_eq!(group.leader().await, first);
+        group.transfer(second, first).await;
         let range = etcdserverpb::RangeRequest {
             key: "/k/".into(),
             range_end: "/k0".into(),
