@@ -49,7 +49,7 @@ packages! {
     disk_usage = "disk_usage";
     /// TiFlash's disaggregated reads. [`tikvpb`] refers to them, but Basalt does not serve them.
     disaggregated = "disaggregated";
-    /// The encryption-at-rest messages that region metadata and snapshots refer to.
+    /// The encryption messages that region metadata, snapshots and log backups refer to.
     encryptionpb = "encryptionpb";
     /// The Raft enum that admin commands refer to. The Raft messages come from raft-rs.
     eraftpb = "eraftpb";
@@ -65,6 +65,8 @@ packages! {
     keyspacepb = "keyspacepb";
     /// Requests and responses of the key-value API.
     kvrpcpb = "kvrpcpb";
+    /// The checkpoints of a log backup.
+    logbackup = "logbackup";
     /// Basalt's protocol between PD members. It is not part of TiKV's protocol.
     memberpb = "memberpb";
     /// PD's metadata key-value service.
