@@ -1,6 +1,7 @@
 //! The blocking interface that each kind of storage implements, and the rules for file names.
 
 use std::io::Read;
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -62,6 +63,9 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns the file's size, and its contents in chunks of about [`CHUNK_BYTES`].
     fn open(&self, name: &Name) -> Result<(u64, Source<Bytes>)>;
+
+    /// Returns as much of `range` as the file has.
+    fn read_range(&self, name: &Name, range: Range<u64>) -> Result<Bytes>;
 
     fn size(&self, name: &Name) -> Result<u64>;
 

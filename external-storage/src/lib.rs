@@ -11,6 +11,7 @@
 //!   local, s3, noop     the blocking implementations of `backend`
 //!   sim                 replaces the threads and all kinds of storage in the simulator
 //!   location, cipher    storage URLs; AES-CTR
+//!   master_key          wraps the data keys of log backups
 //! ```
 //!
 //! No error, log line or `Debug` output of this crate has a key or token. The `Debug` output of the protobuf messages
@@ -21,6 +22,7 @@ mod cipher;
 mod error;
 mod local;
 mod location;
+mod master_key;
 mod noop;
 mod s3;
 pub mod sim;
@@ -32,7 +34,8 @@ mod uploader;
 pub use backend::Entry;
 pub use cipher::{Cipher, IV_BYTES, random_iv};
 pub use error::{Error, ErrorKind, Result};
-pub use location::{add_env_credentials, parse_url};
+pub use location::{add_env_credentials, parse_url, public_url};
+pub use master_key::MasterKey;
 pub use storage::{Listing, Reader, Storage, Writer};
 pub use transfer::{Expected, sha256};
 pub use uploader::{Uploaded, Uploader};

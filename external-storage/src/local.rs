@@ -5,7 +5,8 @@
 
 use std::fs::{self, File, OpenOptions, ReadDir};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::ops::Range;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -42,6 +43,14 @@ impl Local {
         Ok(path)
     }
 
+    /// Opens a file for reading, and returns its size.
+    fn open_file(&self, name: &Name) -> Result<(u64, File)> {
+        // Without `O_NONBLOCK`, opening a named pipe would wait for a writer.
+        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+        let file = OpenOptions::new().read(true).custom_flags(flags).open(self.resolve(name)?)?;
+        Ok((regular_size(&file.metadata()?)?, file))
+    }
+
     fn start(&self, name: &Name) -> Result<LocalSink> {
         let target = self.resolve(name)?;
         create_dirs(parent(&target))?;
@@ -65,10 +74,14 @@ impl Backend for Local {
     }
 
     fn open(&self, name: &Name) -> Result<(u64, Source<Bytes>)> {
-        // Without `O_NONBLOCK`, opening a named pipe would wait for a writer.
-        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-        let file = OpenOptions::new().read(true).custom_flags(flags).open(self.resolve(name)?)?;
-        Ok((regular_size(&file.metadata()?)?, read_chunks(file)))
+        self.open_file(name).map(|(size, file)| (size, read_chunks(file)))
+    }
+
+    fn read_range(&self, name: &Name, range: Range<u64>) -> Result<Bytes> {
+        let (size, file) = self.open_file(name)?;
+        let mut data = vec![0; range.end.min(size).saturating_sub(range.start) as usize];
+        file.read_exact_at(&mut data, range.start)?;
+        Ok(data.into())
     }
 
     fn size(&self, name: &Name) -> Result<u64> {

@@ -43,6 +43,11 @@ pub fn add_env_credentials(backend: &mut StorageBackend) {
     }
 }
 
+/// Returns the URL of a storage without secrets.
+pub fn public_url(backend: &StorageBackend) -> String {
+    backend.backend.as_ref().map(display).unwrap_or_default()
+}
+
 /// Returns the URL of `backend` without its parameters, which may be secret.
 pub(crate) fn display(backend: &Backend) -> String {
     match backend {

@@ -1,5 +1,7 @@
 //! The storage that discards all files, for measuring backups.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::backend::{Backend, Entry, Name, Sink, Source};
@@ -21,6 +23,10 @@ impl Backend for Noop {
     }
 
     fn open(&self, _: &Name) -> Result<(u64, Source<Bytes>)> {
+        Err(not_found())
+    }
+
+    fn read_range(&self, _: &Name, _: Range<u64>) -> Result<Bytes> {
         Err(not_found())
     }
 

@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use base::Prng;
@@ -43,12 +44,12 @@ pub fn reset(seed: u64, faults: Faults) {
     STATE.set(Some(State { files: Files::new(), faults, prng: Prng::new(seed) }));
 }
 
-/// Changes the faults, and keeps the files.
+/// Changes the faults, and keeps the files. Returns the earlier faults.
 ///
 /// # Panics
 /// Before [`reset`].
-pub fn set_faults(faults: Faults) {
-    with_state(|state| state.faults = faults);
+pub fn set_faults(faults: Faults) -> Faults {
+    with_state(|state| std::mem::replace(&mut state.faults, faults))
 }
 
 /// Returns whether the calling task runs in the simulator.
@@ -115,6 +116,11 @@ impl Backend for Directory {
         let contents = self.read(name)?;
         let chunks: Vec<Bytes> = contents.chunks(CHUNK_BYTES).map(|chunk| contents.slice_ref(chunk)).collect();
         Ok((contents.len() as u64, Box::new(chunks.into_iter().map(|chunk| operate(|_| chunk)))))
+    }
+
+    fn read_range(&self, name: &Name, range: Range<u64>) -> Result<Bytes> {
+        let contents = self.read(name)?;
+        Ok(contents.slice(contents.len().min(range.start as usize)..contents.len().min(range.end as usize)))
     }
 
     fn size(&self, name: &Name) -> Result<u64> {

@@ -83,6 +83,12 @@ impl Storage {
         Ok(data.into())
     }
 
+    /// Reads `length` bytes at `offset`, or fewer at the end of the file.
+    pub async fn get_range(&self, name: &str, offset: u64, length: u64) -> Result<Bytes> {
+        self.call("read", name, move |backend, name| backend.read_range(name, offset..offset.saturating_add(length)))
+            .await
+    }
+
     /// Opens a file that is read in pieces.
     pub async fn reader(&self, name: &str) -> Result<Reader> {
         let open =

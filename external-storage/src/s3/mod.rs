@@ -7,6 +7,7 @@ mod retry;
 mod settings;
 mod upload;
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -109,6 +110,10 @@ impl Backend for Arc<Bucket> {
         let size = object.meta.size;
         let mut body = object.into_stream().fuse().boxed();
         Ok((size, Box::new(std::iter::from_fn(move || block_on(next_chunk(&mut body)).transpose()))))
+    }
+
+    fn read_range(&self, name: &Name, range: Range<u64>) -> Result<Bytes> {
+        Ok(block_on(self.client.get_range(&self.path(name)?, range))?)
     }
 
     fn size(&self, name: &Name) -> Result<u64> {
