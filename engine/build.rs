@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 11] = [
+const SOURCES: [&str; 12] = [
     "src/rocks/file_checksum.cc",
     "src/rocks/file_system.cc",
     "src/rocks/full_disk.cc",
@@ -12,6 +12,7 @@ const SOURCES: [&str; 11] = [
     "src/rocks/partitioner.cc",
     "src/rocks/properties.cc",
     "src/rocks/rate_limiter.cc",
+    "src/rocks/recent.cc",
     "src/rocks/recompress.cc",
     "src/rocks/sst_reader.cc",
     "src/rocks/sst_stream.cc",

@@ -38,6 +38,7 @@ const HORIZON_GAP: u64 = 1024;
 pub struct GcContext {
     horizons: Horizons,
     pauses: AtomicU32,
+    is_stopped: AtomicBool,
     dropped: AtomicU64,
     deferred: AtomicU64,
     has_keys: AtomicBool,
@@ -88,6 +89,11 @@ impl GcContext {
     pub fn pause_filters(self: &Arc<GcContext>) -> FilterPauseGuard {
         self.pauses.fetch_add(1, Ordering::SeqCst);
         FilterPauseGuard(self.clone())
+    }
+
+    /// Stops or resumes the filters of all compactions. A running one stays stopped.
+    pub fn stop_filters(&self, is_stopped: bool) {
+        self.is_stopped.store(is_stopped, Ordering::Relaxed);
     }
 
     /// Returns the number of records that compactions have dropped.
@@ -194,6 +200,7 @@ impl WriteCompactionFilter {
 
     /// Returns `None` for entries that no transaction wrote, and when the filter is disabled.
     fn is_droppable(&mut self, key: &[u8], value: &[u8], exists: impl FnOnce(&[u8]) -> bool) -> Option<bool> {
+        self.safe_points.take_if(|_| self.gc.is_stopped.load(Ordering::Relaxed));
         let safe_points = self.safe_points.as_ref()?;
         let (encoded, commit_ts) = key::split(keys::origin_key(key)?).ok()?;
         let safe_point = TimeStamp(safe_points.for_key(encoded));

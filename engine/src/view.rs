@@ -52,6 +52,36 @@ impl RegionView {
         &self.snapshot
     }
 
+    /// Lists the stored keys in `[lower, upper)` with a timestamp above `ts`, and skips the SSTs that have none. Each
+    /// other key that is read gives a `None`. Blocks from the first step on.
+    ///
+    /// The caller must look each key up: it may be newer than the snapshot, or have a tombstone in a skipped SST. A key
+    /// that was removed after the snapshot may be left out.
+    pub fn keys_after(
+        &self,
+        cf: Cf,
+        lower: &[u8],
+        upper: &[u8],
+        ts: u64,
+    ) -> impl Iterator<Item = Result<Option<Bytes>, ReadError>> + Send + use<> {
+        let (snapshot, range, mut rocks, mut sim) =
+            (self.snapshot.clone(), super::data_range(lower, upper), None, None::<EngineIter>);
+        std::iter::from_fn(move || {
+            let next = match (&snapshot, &mut sim) {
+                (EngineSnapshot::Rocks(snapshot), _) => {
+                    rocks.get_or_insert_with(|| snapshot.recent(cf, range.clone(), ts)).next_key()
+                }
+                (_, Some(iter)) => iter.next().map(|entry| entry.map(|(key, _)| key)),
+                (_, unopened) => unopened
+                    .insert(snapshot.iter(cf, &range.0, &range.1, Tier::Disk, false))
+                    .first()
+                    .map(|entry| entry.map(|(key, _)| key)),
+            };
+            let is_new = |key: &&[u8]| mvcc::txn::key::split(key).is_ok_and(|(_, version)| version.0 > ts);
+            Some(next.transpose()?.map(|key| keys::origin_key(key).filter(is_new).map(Bytes::copy_from_slice)))
+        })
+    }
+
     /// Returns the values of `keys`, in order, with one result per key.
     pub fn get_many(&self, cf: Cf, keys: &[Bytes]) -> Vec<Result<Option<Bytes>, ReadError>> {
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| keys::data_key(key)).collect();

@@ -20,6 +20,7 @@ mod owned;
 mod partitioner;
 mod properties;
 mod rate_limiter;
+mod recent;
 mod recompress;
 mod repair;
 mod spare;

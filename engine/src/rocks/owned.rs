@@ -17,6 +17,7 @@ use super::call_counts::count;
 use super::file_system::charge_value;
 use super::lookup::{Lookup, LookupGuard};
 use super::open::Opener;
+use super::recent::RecentIter;
 use super::repair::is_unreadable_sst;
 use super::spare::Spare;
 use super::versions_range::VersionsRange;
@@ -95,11 +96,15 @@ impl Handle {
             }
             return ReadError::NotCached;
         }
-        if is_unreadable_sst(error.as_ref()) {
-            self.corruption.report_error(error.as_ref());
-            return ReadError::Corrupt(error.into_string());
+        self.read_failure(error.into_string())
+    }
+
+    pub(super) fn read_failure(&self, message: String) -> ReadError {
+        if is_unreadable_sst(&message) {
+            self.corruption.report_error(&message);
+            return ReadError::Corrupt(message);
         }
-        ReadError::Failed(error.into_string())
+        ReadError::Failed(message)
     }
 
     fn read_options(&self, tier: Tier, fill_cache: bool, snapshot: Option<&Snapshot<'_>>) -> ReadOptions {
@@ -256,6 +261,10 @@ impl RocksSnapshot {
         let mut iter = self.iter_with(Cf::Write, options, Tier::Cache);
         iter.reusable = Some(Reusable { sst_generation, range, reuses: 0 });
         Some(iter)
+    }
+
+    pub(crate) fn recent(&self, cf: Cf, range: (Vec<u8>, Vec<u8>), ts: u64) -> RecentIter {
+        RecentIter::new(self.inner.handle.clone(), cf, range, ts)
     }
 
     pub(crate) fn set_reuses_iterator(&self, reuses: bool) {

@@ -1,7 +1,7 @@
 //! The table properties of SSTs from each source.
 
 use engine::rocks::{BlockCache, RocksEngine, RocksOptions};
-use engine::{Engine, WriteMode};
+use engine::{Engine, RegionView, Tier, WriteMode};
 use mvcc::Cf;
 use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 
@@ -42,4 +42,20 @@ fn memtables_and_all_new_ssts_have_properties() {
     engine.ingest(Cf::Write, &sst).expect("ingested");
     assert_eq!(found(&engine), None);
     assert!(engine.properties(Cf::Write, b"z", b"z\x05").is_some());
+}
+
+#[test]
+fn recent_keys_skip_only_the_ssts_that_are_known_to_be_old() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (db, cache) = (dir.path().join("db"), BlockCache::new(1 << 20));
+    let engine = Engine::Rocks(RocksEngine::open(&db, &cache, &RocksOptions::default()).expect("opens"));
+    // With the lock CF's options an SST gets no properties.
+    for (row, options, newest) in [(1, Cf::Write, 5), (2, Cf::Write, 6), (3, Cf::Lock, 7), (4, Cf::Write, 8)] {
+        let sst = [dir.path().join(row.to_string())];
+        engine.build_sst(options, &sst[0], [newest, 2].map(|ts| record(row, ts, WriteKind::Put))).expect("built");
+        engine.ingest(Cf::Write, &sst).expect("ingested");
+    }
+    let view = RegionView::new(engine.snapshot(), Tier::Disk, "".into(), "".into());
+    let rows = view.keys_after(Cf::Write, b"", &[4], 5).map(|key| key.expect("readable").map(|key| key[0]));
+    assert_eq!(Vec::from_iter(rows), [Some(2), None, Some(3), None]);
 }
