@@ -205,3 +205,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Subscriptions to changes on {{ $labels.instance }} keep failing"
+
+      - alert: BasaltLogBackupLagging
+        expr: max by (cluster) (basalt_log_backup_lag_seconds > basalt_log_backup_lag_limit_seconds)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The log backup cannot restore the last {{ $value }} s"
+
+      - alert: BasaltLogBackupFailing
+        expr: max by (cluster, instance) (basalt_log_backup_failing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The log backup keeps failing on {{ $labels.instance }}"
+
+      - alert: BasaltGcStopped
+        expr: max by (cluster, instance) (basalt_gc_stopped) > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "GC is stopped on {{ $labels.instance }}"

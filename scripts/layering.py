@@ -28,7 +28,8 @@ ALLOWED: dict[str, set[str]] = {
     "pd-client": {"base", "proto", "executor", "net"},
     "client": {"base", "proto", "executor", "net", "pd-client"},
     "external-storage": {"base", "proto", "executor"},
-    "backup": {"base", "proto", "executor", "net", "pd-client", "client", "external-storage"},
+    "backup-log": {"base", "proto", "mvcc", "external-storage"},
+    "backup": {"base", "proto", "executor", "net", "pd-client", "client", "external-storage", "backup-log"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
     "service": {
         "base",
@@ -40,6 +41,7 @@ ALLOWED: dict[str, set[str]] = {
         "coprocessor",
         "engine",
         "external-storage",
+        "backup-log",
         "shard",
     },
     "server": {
@@ -53,6 +55,8 @@ ALLOWED: dict[str, set[str]] = {
         "raftlog",
         "pd-client",
         "client",
+        "external-storage",
+        "backup-log",
         "shard",
         "service",
     },
@@ -79,9 +83,9 @@ MODULE_ORDER = {
     "shard": "staging types peer apply state locks raft router read lifecycle gc snapshot import admin migration "
     "consistency maintenance unsafe_recovery status driver",
     "pd": "clock metrics signal slices storage config error leader grpc console http member server",
-    "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc",
+    "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc log_backup",
     "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
-    "drain upgrade log_repair survey status control dispatch shutdown startup core_main",
+    "log_backup drain upgrade log_repair survey status control dispatch shutdown startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }

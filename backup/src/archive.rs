@@ -47,8 +47,17 @@ impl Archive {
         Ok(Archive { storage: Storage::open(&backend).await?, backend, cipher_info, cipher })
     }
 
+    /// Opens another place, like [`open`](Self::open).
+    pub async fn with_same_key(&self, url: &str) -> Result<Archive> {
+        Archive::open(url, self.is_encrypted().then(|| self.cipher_info.cipher_key.clone())).await
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         self.cipher.is_some()
+    }
+
+    pub(crate) async fn log_keys(&self) -> Result<backup_log::Keys> {
+        Ok(backup_log::Keys::load(self.cipher_info.clone(), &[]).await?)
     }
 
     /// Returns the stored bytes of a metadata file, or `None` if it does not exist.

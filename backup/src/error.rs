@@ -1,6 +1,6 @@
 //! Why a backup, a restore or a verification fails.
 
-use crate::Mode;
+use crate::{Mode, Moment};
 
 /// The result of a backup, a restore or a verification.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -52,6 +52,16 @@ pub enum Error {
     #[error("the backup is damaged:{}", .0.iter().map(|damage| format!("\n  {damage}")).collect::<String>())]
     Damaged(Vec<Damage>),
 
+    #[error(transparent)]
+    Log(#[from] backup_log::Error),
+    #[error("failed to use a temporary file: {0}; set TMPDIR to a directory with room for the log")]
+    Temporary(std::io::Error),
+    #[error("{to} cannot be restored: this backup and this log cover {first} to {last}")]
+    OutsideWindow { to: Moment, first: Moment, last: Moment },
+    #[error("keys in {range} were imported or deleted as a range at {at}, which the log does not hold; {remedy}")]
+    Gap { range: String, at: Moment, remedy: String },
+    #[error("{0} is running, and would miss the restored keys; stop it, or give --allow-unlogged")]
+    Unlogged(String),
     #[error("this is a backup of TiDB's tables; restore it with `br restore full`, `db` or `table`")]
     Tables,
     #[error("the range {0} is not empty; delete its keys, or give --allow-non-empty to overwrite them")]

@@ -4,6 +4,7 @@
 //! ```text
 //!   create/    reserves the place, asks the stores for ranges until none is left, writes `backupmeta`
 //!   restore/   checks the target, splits it, has each piece downloaded and ingested, compares checksums
+//!   log/       starts and stops a log backup; reads and truncates its files
 //!   verify     compares the files with `backupmeta`
 //!   cluster/   PD and the stores: contents, GC, mutual exclusion
 //!   manifest   `backupmeta`
@@ -17,7 +18,9 @@ mod archive;
 mod cluster;
 mod create;
 mod error;
+pub mod log;
 mod manifest;
+mod moment;
 mod progress;
 mod range;
 mod restore;
@@ -29,7 +32,8 @@ pub use cluster::Cluster;
 pub use create::{BackupOptions, back_up};
 pub use error::{Damage, Error, Result};
 pub use manifest::Summary;
+pub use moment::Moment;
 pub use progress::{Progress, Unit};
-pub use restore::{KeyspaceMatch, RestoreOptions, RestoreSummary, restore};
+pub use restore::{KeyspaceMatch, PointInTime, RestoreOptions, RestoreSummary, restore};
 pub use scope::{Mode, Selection};
 pub use verify::verify;

@@ -11,7 +11,7 @@ use mvcc::{Cf, Modify, ReadError, ReadView};
 use proto::cdcpb::event::{LogType, Row};
 
 use crate::locks::{LockTracker, TrackedLock};
-use crate::rows::{Rows, Selection, bare_row, commit_row, committed_row, op_type, raw_row, value_at};
+use crate::rows::{Rows, Selection, bare_row, commit_row, op_type, push_committed, raw_row, value_at};
 
 /// Follows the writes of one subscription. It must not be used after an error.
 #[derive(Default)]
@@ -102,6 +102,9 @@ impl Capture {
             return Ok(());
         }
         self.locks.insert(encoded, tracked);
+        if self.selection.is_log {
+            return Ok(());
+        }
         let known = lock.short_value.or_else(|| self.take_long_value(encoded, lock.start_ts));
         out.push(Row {
             op_type: op_type(is_put),
@@ -127,14 +130,17 @@ impl Capture {
         if !record.kind.is_data() || record.gc_fence.is_some() || !self.selection.has_source(record.txn_source) {
             return Ok(());
         }
-        if self.locks.get(encoded).is_some_and(|lock| lock.start_ts == record.start_ts) {
+        let was_locked = self.locks.get(encoded).is_some_and(|lock| lock.start_ts == record.start_ts);
+        if was_locked {
             self.locks.remove(encoded);
+        }
+        if was_locked && !self.selection.is_log {
             out.push(commit_row(encoded, commit_ts, &record)?);
-        } else if commit_ts > resolved {
+        } else if was_locked || commit_ts > resolved {
             if record.has_long_value() {
                 record.short_value = self.take_long_value(encoded, record.start_ts);
             }
-            out.push(committed_row(view, encoded, commit_ts, &record)?);
+            push_committed(view, &self.selection, (encoded, commit_ts), &record, out)?;
         } else {
             out.late_versions += 1;
         }
@@ -142,7 +148,7 @@ impl Capture {
     }
 
     fn roll_back(&mut self, encoded: &[u8], out: &mut Rows) -> Result<(), ReadError> {
-        if let Some(lock) = self.locks.remove(encoded) {
+        if let Some(lock) = self.locks.remove(encoded).filter(|_| !self.selection.is_log) {
             out.push(bare_row(LogType::Rollback, encoded, lock.start_ts)?);
         }
         Ok(())

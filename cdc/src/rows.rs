@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mvcc::raw::RawMode;
 use mvcc::txn::{Reader, TimeStamp, WriteKind, WriteRecord, key};
-use mvcc::{ReadError, ReadView};
+use mvcc::{Cf, ReadError, ReadView};
 use proto::cdcpb::event::row::OpType;
 use proto::cdcpb::event::{LogType, Row};
 
@@ -24,6 +24,8 @@ pub struct Selection {
     pub is_raw: bool,
     /// Leaves out the transactions that TiCDC has replicated into this cluster.
     pub filters_loop: bool,
+    /// For a log backup: one COMMITTED row for each commit of any source, and no old values.
+    pub is_log: bool,
 }
 
 impl Selection {
@@ -32,7 +34,7 @@ impl Selection {
     }
 
     pub(crate) fn has_source(&self, txn_source: u64) -> bool {
-        txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
+        self.is_log || txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
     }
 }
 
@@ -45,6 +47,8 @@ pub struct Rows {
     pub bytes: usize,
     /// Versions that were written at or below the resolved timestamp, as by an import, and have no row.
     pub late_versions: u64,
+    /// For a log backup: the encoded keys of Puts that have no row because their long value is missing.
+    pub without_value: Vec<Bytes>,
 }
 
 impl Rows {
@@ -73,15 +77,27 @@ pub(crate) fn commit_row(encoded: &[u8], commit_ts: TimeStamp, record: &WriteRec
     Ok(Row { commit_ts: commit_ts.0, op_type, txn_source: record.txn_source, ..row })
 }
 
-/// Returns the complete row of a Put or Delete.
-pub(crate) fn committed_row(
+/// Adds the complete row of a Put or Delete.
+pub(crate) fn push_committed(
     view: &impl ReadView,
-    encoded: &[u8],
-    commit_ts: TimeStamp,
+    selection: &Selection,
+    (encoded, commit_ts): (&[u8], TimeStamp),
     record: &WriteRecord,
-) -> Result<Row, ReadError> {
-    let (value, old_value) = (value_of(view, encoded, record)?, value_at(view, encoded, commit_ts.prev())?);
-    Ok(Row { r#type: LogType::Committed.into(), value, old_value, ..commit_row(encoded, commit_ts, record)? })
+    out: &mut Rows,
+) -> Result<(), ReadError> {
+    let mut row = Row { r#type: LogType::Committed.into(), ..commit_row(encoded, commit_ts, record)? };
+    if !selection.is_log {
+        (row.value, row.old_value) = (value_of(view, encoded, record)?, value_at(view, encoded, commit_ts.prev())?);
+    } else if !record.has_long_value() {
+        row.value = value_of(view, encoded, record)?;
+    } else if let Some(value) = view.get(Cf::Default, &key::versioned(encoded, record.start_ts))? {
+        row.value = value;
+    } else {
+        out.without_value.push(Bytes::copy_from_slice(encoded));
+        return Ok(());
+    }
+    out.push(row);
+    Ok(())
 }
 
 /// Returns the row of a raw version.

@@ -6,7 +6,10 @@ use mvcc::{Cf, Cursor as _, ReadError, ReadView};
 use proto::cdcpb::event::{LogType, Row};
 
 use crate::Capture;
-use crate::rows::{Rows, Selection, committed_row, raw_row};
+use crate::rows::{Rows, Selection, push_committed, raw_row};
+
+/// Stored keys, with a `None` for each entry that was read in vain.
+type Candidates = Box<dyn Iterator<Item = Result<Option<Bytes>, ReadError>> + Send>;
 
 /// Reads all locks of a snapshot, and then its versions above a checkpoint. It must not be used after an error.
 pub struct IncrementalScan<V: ReadView> {
@@ -15,6 +18,7 @@ pub struct IncrementalScan<V: ReadView> {
     /// The CF that is being read; `None` at the end.
     cf: Option<Cf>,
     cursor: Option<V::Cursor>,
+    candidates: Option<Candidates>,
 }
 
 impl<V: ReadView> IncrementalScan<V> {
@@ -25,7 +29,14 @@ impl<V: ReadView> IncrementalScan<V> {
             checkpoint,
             cf: Some(if selection.is_raw { Cf::Default } else { Cf::Lock }),
             cursor: None,
+            candidates: None,
         }
+    }
+
+    /// Looks up only these keys instead of reading all versions. They must be the versions above the checkpoint, and
+    /// may include some that the snapshot lacks.
+    pub fn with_candidates(self, candidates: Candidates) -> IncrementalScan<V> {
+        IncrementalScan { candidates: Some(candidates), ..self }
     }
 
     /// Returns whether the capture knows all locks, so that it can follow later writes.
@@ -33,7 +44,7 @@ impl<V: ReadView> IncrementalScan<V> {
         self.cf != Some(Cf::Lock)
     }
 
-    /// Returns whether the INITIALIZED row has been produced.
+    /// Returns whether all rows have been produced.
     pub fn is_done(&self) -> bool {
         self.cf.is_none()
     }
@@ -42,28 +53,48 @@ impl<V: ReadView> IncrementalScan<V> {
     pub fn step(&mut self, capture: &mut Capture, bytes: usize) -> Result<Rows, ReadError> {
         let mut out = Rows::default();
         while let Some(cf) = self.cf.filter(|_| out.bytes < bytes) {
-            let cursor = match &mut self.cursor {
-                Some(cursor) => cursor,
-                unopened => unopened.insert(self.view.cursor(cf, &capture.selection.start, &capture.selection.end)?),
-            };
-            let copy_if_new = |stored_key: &[u8], stored: &[u8]| {
-                out.count(stored_key.len() + stored.len());
-                let is_old = cf != Cf::Lock && key::split(stored_key).is_ok_and(|(_, ts)| ts <= self.checkpoint);
-                let is_wanted = !is_old && capture.selection.has_key(stored_key);
-                is_wanted.then(|| (Bytes::copy_from_slice(stored_key), Bytes::copy_from_slice(stored)))
-            };
-            match cursor.next_with(copy_if_new)? {
+            match self.next_entry(cf, &capture.selection, &mut out)? {
                 Some(Some((key, stored))) if cf == Cf::Lock => capture.on_lock(&self.view, &key, &stored, &mut out)?,
                 Some(Some((key, stored))) => self.on_version(&capture.selection, &key, stored, &mut out)?,
                 Some(None) => {}
                 None if cf == Cf::Lock => (self.cf, self.cursor) = (Some(Cf::Write), None),
                 None => {
-                    (self.cf, self.cursor) = (None, None);
-                    out.push(Row { r#type: LogType::Initialized.into(), ..Row::default() });
+                    (self.cf, self.cursor, self.candidates) = (None, None, None);
+                    if !capture.selection.is_log {
+                        out.push(Row { r#type: LogType::Initialized.into(), ..Row::default() });
+                    }
                 }
             }
         }
         Ok(out)
+    }
+
+    /// Returns `None` at the end of `cf`, and `Some(None)` for an entry that is not wanted.
+    fn next_entry(
+        &mut self,
+        cf: Cf,
+        selection: &Selection,
+        out: &mut Rows,
+    ) -> Result<Option<Option<(Bytes, Bytes)>>, ReadError> {
+        if let Some(candidates) = self.candidates.as_mut().filter(|_| cf != Cf::Lock) {
+            out.count(0);
+            return match candidates.next().transpose()? {
+                Some(Some(key)) if selection.has_key(&key) => {
+                    Ok(Some(self.view.get(cf, &key)?.map(|stored| (key, stored))))
+                }
+                other => Ok(other.map(|_| None)),
+            };
+        }
+        let cursor = match &mut self.cursor {
+            Some(cursor) => cursor,
+            unopened => unopened.insert(self.view.cursor(cf, &selection.start, &selection.end)?),
+        };
+        cursor.next_with(|stored_key, stored| {
+            out.count(stored_key.len() + stored.len());
+            let is_old = cf != Cf::Lock && key::split(stored_key).is_ok_and(|(_, ts)| ts <= self.checkpoint);
+            (!is_old && selection.has_key(stored_key))
+                .then(|| (Bytes::copy_from_slice(stored_key), Bytes::copy_from_slice(stored)))
+        })
     }
 
     fn on_version(
@@ -80,7 +111,7 @@ impl<V: ReadView> IncrementalScan<V> {
         }
         let record = WriteRecord::decode(&stored)?;
         if record.kind.is_data() && selection.has_source(record.txn_source) {
-            out.push(committed_row(&self.view, encoded, ts, &record)?);
+            push_committed(&self.view, selection, (encoded, ts), &record, out)?;
         }
         Ok(())
     }

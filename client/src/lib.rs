@@ -6,6 +6,7 @@
 
 mod failure;
 mod feed;
+mod lists;
 mod locks;
 mod range;
 mod retry;

@@ -21,9 +21,7 @@ impl PdClient {
     /// Returns whether TiDB has ever used the cluster. The call is not retried.
     pub async fn has_tidb(&self) -> Result<bool, PdClientError> {
         for prefix in TIDB_KEYS {
-            let mut from = Bytes::from(prefix);
-            // `0` is the byte after `/`.
-            let end = Bytes::from([&prefix[..prefix.len() - 1], "0"].concat());
+            let (mut from, end) = prefix_range(prefix);
             loop {
                 let (key, range_end) = (from, end.clone());
                 let request = RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() };
@@ -66,19 +64,20 @@ impl PdClient {
     /// Sets a key, or deletes it if `value` is `None`, provided that it was last changed at `revision` (0 if it is
     /// absent). Returns whether it was. The call is not retried.
     pub async fn etcd_swap(&self, key: &Bytes, revision: i64, value: Option<Bytes>) -> Result<bool, PdClientError> {
-        let is_unchanged = Compare {
-            result: CompareResult::Equal as i32,
-            target: CompareTarget::Mod as i32,
-            key: key.clone(),
-            target_union: Some(TargetUnion::ModRevision(revision)),
-            ..Default::default()
-        };
-        let change = match value {
-            Some(value) => Request::RequestPut(PutRequest { key: key.clone(), value, ..Default::default() }),
-            None => Request::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
-        };
-        let success = vec![RequestOp { request: Some(change) }];
-        let request = TxnRequest { compare: vec![is_unchanged], success, failure: Vec::new() };
+        self.etcd_txn(vec![is_unchanged(key, revision)], vec![change(key, value)]).await
+    }
+
+    /// Returns the keys with a prefix that ends in `/`, all at one revision. The call is not retried.
+    pub async fn etcd_list(&self, prefix: &str) -> Result<Vec<KeyValue>, PdClientError> {
+        let (key, range_end) = prefix_range(prefix);
+        let request = RangeRequest { key, range_end, ..Default::default() };
+        Ok(self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs)
+    }
+
+    /// Makes all `changes` if all conditions hold, and returns whether they did.
+    pub(crate) async fn etcd_txn(&self, compare: Vec<Compare>, changes: Vec<Request>) -> Result<bool, PdClientError> {
+        let success = changes.into_iter().map(|change| RequestOp { request: Some(change) }).collect();
+        let request = TxnRequest { compare, success, failure: Vec::new() };
         Ok(self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded)
     }
 
@@ -90,4 +89,33 @@ impl PdClient {
         let etcd = KvClient::new(route.channel.clone());
         Ok(self.0.attempt(&route, rpc(etcd, self.0.call_context())).await?)
     }
+}
+
+/// Returns the keys with a prefix that ends in `/`, after which comes `0`.
+fn prefix_range(prefix: &str) -> (Bytes, Bytes) {
+    (prefix.to_owned().into(), [&prefix[..prefix.len() - 1], "0"].concat().into())
+}
+
+/// The condition that `key` was last changed at `revision`, or is absent if that is 0.
+pub(crate) fn is_unchanged(key: &Bytes, revision: i64) -> Compare {
+    Compare {
+        result: CompareResult::Equal as i32,
+        target: CompareTarget::Mod as i32,
+        key: key.clone(),
+        target_union: Some(TargetUnion::ModRevision(revision)),
+        ..Default::default()
+    }
+}
+
+/// Sets a key, or deletes it if `value` is `None`.
+pub(crate) fn change(key: &Bytes, value: Option<Bytes>) -> Request {
+    match value {
+        Some(value) => Request::RequestPut(PutRequest { key: key.clone(), value, ..Default::default() }),
+        None => Request::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() }),
+    }
+}
+
+pub(crate) fn delete_prefix(prefix: &str) -> Request {
+    let (key, range_end) = prefix_range(prefix);
+    Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, ..Default::default() })
 }

@@ -66,6 +66,9 @@ export function showHealth(state, members) {
     ...state.stores.flatMap((store) => storeFinding(store, state) ?? []),
     // A leader of an older release sends none.
     ...(state.differences ?? []).map((text) => problem(`The data of ${text}. See "basalt ctl health".`)),
+    ...(state.notices ?? []).map(({ is_problem: isProblem, message }) =>
+      (isProblem ? problem : warning)(`${message.charAt(0).toUpperCase()}${message.slice(1)}.`),
+    ),
   ].sort((a, b) => a.level.localeCompare(b.level));
   const items = findings.slice(0, FINDINGS_MAX).map(({ level, text }) => element("li", level, text));
   if (findings.length > FINDINGS_MAX) items.push(element("li", "", `${findings.length - FINDINGS_MAX} more`));

@@ -60,6 +60,7 @@ interface State {
   regions: number;
   unhealthy_regions: { unavailable: number; under_replicated: number; leaderless: number } | null;
   differences?: string[];
+  notices?: { kind: string; is_problem: boolean; message: string }[];
   stores: Store[];
   operators: { count: number; first: string[] };
   points: Point[];

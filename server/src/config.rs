@@ -81,6 +81,9 @@ pub trait ConfigSource: std::fmt::Debug + Send + Sync {
     fn latency_target(&self) -> std::time::Duration;
     /// Returns the current `basalt.slow-request-threshold`.
     fn slow_request_threshold(&self) -> std::time::Duration;
+
+    /// Returns the current `gc.ratio-threshold`.
+    fn gc_ratio(&self) -> f64;
 }
 
 /// The memory that a node may use, and how it is divided.

@@ -17,6 +17,7 @@ use crate::coordinator::regions::{
 };
 use crate::coordinator::stale_peer::check_stale_peer;
 use crate::error::{NodeError, pd_error};
+use crate::log_backup::{gaps, service};
 
 /// Handles a control message that is addressed to the coordinator.
 pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage) {
@@ -41,6 +42,14 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
             reply.send(Ok(()));
         }
         CoordinatorMessage::Timestamps { count, reply } => fetch_timestamps(coordinator, count, reply),
+        CoordinatorMessage::LogTask { reply } => respond(reply, service::identify(coordinator.clone())),
+        CoordinatorMessage::FlushLog { reply } => respond(reply, service::flush(coordinator.clone())),
+        CoordinatorMessage::OpenGap { start, end, reply } => {
+            respond(reply, gaps::open(coordinator.clone(), start, end))
+        }
+        CoordinatorMessage::CloseGap { id, has_effect, reply } => {
+            respond(reply, gaps::close(coordinator.clone(), id, has_effect))
+        }
         CoordinatorMessage::Wait { id, wait, on_deadlock } => add_wait(coordinator, id, wait, on_deadlock),
         CoordinatorMessage::WaitEnded { txn, id } => remove_wait(coordinator, txn, id),
         CoordinatorMessage::Waits { reply } => reply.send(coordinator.detector.list()),
@@ -76,6 +85,10 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
         }
         CoordinatorMessage::PeerDestroyed { region, tombstone } => on_peer_destroyed(coordinator, region, tombstone),
     }
+}
+
+fn respond<T: Send + 'static>(reply: Reply<T>, response: impl Future<Output = T> + 'static) {
+    executor::spawn_local(Class::Foreground, async move { reply.send(response.await) });
 }
 
 async fn ask_split(

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base::{CoreId, RegionId};
 use executor::{Class, MailboxReceiver, Task};
 use proto::deadlock::DeadlockService;
+use proto::logbackup::LogBackupService;
 use proto::raft_serverpb::RaftMessage;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
@@ -51,6 +52,8 @@ pub(crate) fn start(
     let router = service::import::add_services(router, host, &node.config.shard);
     let router = service::import::add_check_service(router, &service, &node.config.shard);
     let router = router.add(Rc::new(ReplicaService { node: node.clone(), host: host.clone() }));
+    let log_backup = Rc::new(crate::log_backup::service::Endpoint { node: node.clone(), host: host.clone() });
+    let router = router.add(Rc::new(LogBackupService::new(log_backup)));
     let metrics = Rc::new(net::NetMetrics::default());
     let server = Rc::new(net::Server::new(Rc::new(router), None, node.config.server.clone(), metrics.clone()));
     let (handler_host, coordinator) = (host.clone(), coordinator.cloned());
@@ -81,7 +84,13 @@ pub(crate) fn start(
             Control::Metrics { reply } => {
                 reply.send(status::core_metrics(&handler_host, &metrics, &service, coordinator.as_deref()));
             }
-            Control::Subscribe(registration) => cdc.subscribe(registration),
+            Control::Subscribe(subscriber) => match subscriber.downcast() {
+                Ok(recorder) => drop(executor::spawn_local(
+                    Class::Background,
+                    service::log_backup::follow(service.clone(), *recorder),
+                )),
+                Err(registration) => cdc.subscribe(registration),
+            },
             Control::Call(call) => call(&handler_host),
             Control::Routes(updates) => handler_host.update_routes(&updates),
         },

@@ -1,4 +1,4 @@
-//! The comparison's small JSON files in the data directory. A node works without them, so errors are only logged.
+//! Small JSON files in the data directory. A node works without them, so errors are only logged.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +26,7 @@ pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
 pub(super) async fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let loaded = executor::fs::read(path).await.and_then(|text| parse(&text));
     if let Some(error) = loaded.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
-        tracing::warn!(%error, path = %path.display(), "ignoring an unreadable file of the replica comparison");
+        tracing::warn!(%error, path = %path.display(), "ignoring an unreadable state file");
     }
     loaded.ok()
 }
@@ -36,7 +36,7 @@ pub(super) async fn save(path: &Path, state: &impl Serialize) -> bool {
     let text = serde_json::to_vec(&Stored { format: FORMAT, state }).expect("plain data is valid JSON");
     let saved = executor::fs::write_atomic(path, &text).await;
     if let Err(error) = &saved {
-        tracing::warn!(%error, path = %path.display(), "failed to write a file of the replica comparison");
+        tracing::warn!(%error, path = %path.display(), "failed to write a state file");
     }
     saved.is_ok()
 }

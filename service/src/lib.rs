@@ -8,7 +8,7 @@
 //! - `state` outlives it: admission control, memory locks, lock waiters, metrics. `types` encodes its response.
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
-//! [`backup`] backups, [`import`] bulk imports, and [`cdc`] change feeds.
+//! [`backup`] backups, [`import`] bulk imports, and [`cdc`] change feeds, on which [`log_backup`] builds.
 
 pub mod backup;
 mod backup_file;
@@ -16,6 +16,7 @@ pub mod cdc;
 pub mod deadlock;
 mod dispatch;
 pub mod import;
+pub mod log_backup;
 mod raft;
 mod raw;
 mod request;

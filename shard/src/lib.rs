@@ -90,6 +90,7 @@ pub use types::histogram::LatencyHistogram;
 pub use types::injected_bug::InjectedBug;
 pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
+pub use types::log_backup::LogBackupConfig;
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::overload::OverloadGauge;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, Mode, RestoreOptions, Selection};
+use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, Mode, Moment, PointInTime, RestoreOptions, Selection};
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use proto::backup::CompressionType;
@@ -15,6 +15,7 @@ use crate::security::SecurityArgs;
 
 /// More than any key file has. A longer file, or a device, is not read to its end.
 const KEY_FILE_BYTES_MAX: u64 = 1024;
+const SORT_BYTES: usize = 256 << 20;
 
 /// The arguments of `basalt backup`.
 #[derive(clap::Args)]
@@ -53,6 +54,9 @@ pub struct BackupArgs {
 pub(super) enum BackupCommand {
     /// Check that a backup is finished, and that none of its files is missing, truncated or altered.
     Verify(StorageArgs),
+    /// Back up every change continuously, so that `basalt restore --to` can restore any moment.
+    #[command(subcommand)]
+    Log(Box<super::log::LogCommand>),
 }
 
 /// The arguments of `basalt restore`.
@@ -71,6 +75,15 @@ pub struct RestoreArgs {
     /// Restore into a range that has keys. The backup's keys replace equal ones, and the others stay.
     #[arg(long)]
     allow_non_empty: bool,
+    /// Restore although a log backup or a TiCDC changefeed follows the range. They miss the restored keys.
+    #[arg(long)]
+    allow_unlogged: bool,
+    /// Place of a log backup that was running when the backup was made. It must have the same key, if any.
+    #[arg(long, value_name = "URL", requires = "to")]
+    log: Option<String>,
+    /// Roll the backup forward to this moment: a time like 2030-01-31T09:30:00Z, a timestamp, or `latest`.
+    #[arg(long, value_name = "TIME", requires = "log")]
+    to: Option<String>,
     /// Bytes per second that each node may download; 0 is unlimited.
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_rate)]
     rate_limit: u64,
@@ -99,7 +112,7 @@ pub(super) struct StorageArgs {
 }
 
 #[derive(clap::Args)]
-struct RangeArgs {
+pub(super) struct RangeArgs {
     /// Name of an API V2 keyspace. --start and --end then omit its prefix. Defaults to all keyspaces.
     #[arg(long, value_name = "NAME")]
     keyspace: Option<String>,
@@ -135,6 +148,17 @@ impl BackupArgs {
 }
 
 impl RestoreArgs {
+    pub(super) async fn point_in_time(&self, archive: &Archive) -> Result<Option<PointInTime>> {
+        let (Some(url), Some(to)) = (&self.log, &self.to) else { return Ok(None) };
+        let to =
+            (to != "latest").then(|| to.parse::<Moment>()).transpose().map_err(|why| anyhow!("invalid --to: {why}"))?;
+        Ok(Some(PointInTime {
+            log: archive.with_same_key(url).await?,
+            to: to.map(|moment| moment.0),
+            sort_bytes: SORT_BYTES,
+        }))
+    }
+
     pub(super) fn options(&self) -> Result<RestoreOptions> {
         Ok(RestoreOptions {
             selection: self.range.selection()?,
@@ -144,6 +168,7 @@ impl RestoreArgs {
                 None => KeyspaceMatch::Name,
             },
             allows_non_empty: self.allow_non_empty,
+            allows_unlogged: self.allow_unlogged,
             bytes_per_second: self.rate_limit,
             concurrency: self.concurrency.map(usize::from),
         })
@@ -169,7 +194,7 @@ impl StorageArgs {
 }
 
 impl RangeArgs {
-    fn selection(&self) -> Result<Selection> {
+    pub(super) fn selection(&self) -> Result<Selection> {
         let key = |flag: &str, text: &Option<String>| -> Result<Bytes> {
             let text = text.clone().unwrap_or_default();
             let key = if self.hex { hex::decode(text) } else { Ok(text.into_bytes()) };
@@ -184,6 +209,11 @@ impl RangeArgs {
 }
 
 impl ClusterArgs {
+    pub(super) async fn connect_to_pd(&self) -> Result<Cluster> {
+        let tls = self.security.clone().config().load()?;
+        Ok(Box::pin(Cluster::connect_to_pd(&self.pd, tls, self.retry_timeout)).await?)
+    }
+
     pub(super) async fn connect(&self) -> Result<Cluster> {
         let tls = self.security.clone().config().load()?;
         Ok(Box::pin(Cluster::connect(&self.pd, tls, self.retry_timeout)).await?)
@@ -205,7 +235,7 @@ fn parse_rate(text: &str) -> Result<u64> {
     Ok(bytes)
 }
 
-fn parse_period(text: &str) -> Result<Duration> {
+pub(super) fn parse_period(text: &str) -> Result<Duration> {
     let period = parse_duration(text)?;
     ensure!(period >= Duration::from_secs(1), "it must be at least 1s");
     Ok(period)

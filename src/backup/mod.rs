@@ -1,6 +1,7 @@
-//! `basalt backup`, `basalt backup verify` and `basalt restore`. The crate `backup` has their logic.
+//! `basalt backup`, its subcommands, and `basalt restore`. The crate `backup` has their logic.
 
 mod args;
+mod log;
 mod progress;
 mod report;
 
@@ -19,6 +20,9 @@ use report::Report;
 pub fn run_backup(args: BackupArgs) -> Result<()> {
     run_one(IoChoice::Epoll, async move || {
         let display = Display::new();
+        if let Some(BackupCommand::Log(command)) = &args.command {
+            return Box::pin(log::run(command, display)).await;
+        }
         if let Some(BackupCommand::Verify(storage)) = &args.command {
             let summary = backup::verify(&storage.open().await?, &display).await?;
             return Report::new("verified", &summary, display.finish()).print(storage.json);
@@ -38,8 +42,8 @@ pub fn run_restore(args: RestoreArgs) -> Result<()> {
     run_one(IoChoice::Epoll, async move || {
         let display = Display::new();
         let (options, archive) = (args.options()?, args.storage.open().await?);
-        let cluster = args.cluster.connect().await?;
-        let summary = Box::pin(backup::restore(&cluster, &archive, &options, &display)).await?;
+        let (point, cluster) = (args.point_in_time(&archive).await?, args.cluster.connect().await?);
+        let summary = Box::pin(backup::restore(&cluster, &archive, point.as_ref(), &options, &display)).await?;
         Report::of_restore(&summary, display.finish()).print(args.storage.json)
     })
 }

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use backup::{Mode, RestoreSummary, Summary};
+use backup::{Mode, Moment, RestoreSummary, Summary};
 use indicatif::HumanBytes;
 
 /// JSON field names are a stable format.
@@ -24,6 +24,8 @@ pub(super) struct Report {
     seconds: f64,
     #[serde(flatten)]
     ranges: Option<Ranges>,
+    #[serde(flatten)]
+    replay: Option<Replay>,
 }
 
 #[derive(serde::Serialize)]
@@ -32,17 +34,41 @@ struct Ranges {
     verified_ranges: u64,
 }
 
+#[derive(serde::Serialize)]
+struct Replay {
+    restored_ts: u64,
+    replayed_keys: u64,
+}
+
 impl Report {
     pub(super) fn new(verb: &'static str, summary: &Summary, elapsed: Duration) -> Report {
         let Summary { mode, backup_ts, since_ts, files, file_bytes, keys, bytes, checksum } = *summary;
         let mode = mode.map_or("tables", |mode| if mode == Mode::Txn { "txn" } else { "raw" });
         let (checksum, seconds) = (format!("{checksum:016x}"), elapsed.as_secs_f64());
-        Report { verb, mode, backup_ts, since_ts, keys, bytes, files, file_bytes, checksum, seconds, ranges: None }
+        Report {
+            verb,
+            mode,
+            backup_ts,
+            since_ts,
+            keys,
+            bytes,
+            files,
+            file_bytes,
+            checksum,
+            seconds,
+            ranges: None,
+            replay: None,
+        }
     }
 
     pub(super) fn of_restore(summary: &RestoreSummary, elapsed: Duration) -> Report {
         let ranges = Some(Ranges { ranges: summary.ranges, verified_ranges: summary.verified_ranges });
-        Report { ranges, ..Report::new("restored", &summary.files, elapsed) }
+        let RestoreSummary { restored_ts, replayed_keys, .. } = *summary;
+        Report {
+            ranges,
+            replay: (restored_ts != 0).then_some(Replay { restored_ts, replayed_keys }),
+            ..Report::new("restored", &summary.files, elapsed)
+        }
     }
 
     pub(super) fn print(&self, as_json: bool) -> Result<()> {
@@ -61,6 +87,12 @@ impl Report {
             ("files", Some(format!("{} ({})", self.files, HumanBytes(self.file_bytes)))),
             ("checksum", Some(self.checksum.clone())),
             ("compared", self.ranges.as_ref().map(compared)),
+            (
+                "replayed",
+                self.replay
+                    .as_ref()
+                    .map(|log| format!("{} keys, up to {}", log.replayed_keys, Moment(log.restored_ts))),
+            ),
         ];
         let lines = rows.into_iter().filter_map(|(name, value)| Some(format!("\n  {name:10} {}", value?)));
         format!("{} in {:.1} s{}", self.verb, self.seconds, lines.collect::<String>())

@@ -12,7 +12,7 @@ use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, Sha
 use super::security::{no_encryption, no_redaction};
 use super::values::{
     GrpcCompression, LogSyncMode, SstCompression, address, boolean, choice, duration, duration_or_millis, integer,
-    list, path, ratio, size, size_in_bytes, size_in_kib, size_or_auto, string, table,
+    list, number, path, ratio, size, size_in_bytes, size_in_kib, size_or_auto, string, table,
 };
 use crate::logging::{LogFormat, LogLevel};
 
@@ -273,6 +273,23 @@ keys! {
     #[key("cdc.sink-memory-quota", "size")]
     cdc_memory: Option<u64> = None,
 
+    /// Whether the node takes part in log backups. Otherwise `br log start` refuses the cluster, and a task fails.
+    #[key("log-backup.enable", "boolean")]
+    log_backup_enabled: bool = true,
+    /// The longest time between two flushes of a task of `br log`; at least 1s. `basalt backup log` has a flag instead.
+    #[key("log-backup.max-flush-interval", "duration")]
+    log_backup_interval: Duration = shard::LogBackupConfig::default().flush_interval,
+    /// Regions whose past changes a node reads at a time for the log backup; from 1 to 1024.
+    #[key("log-backup.initial-scan-concurrency", "integer")]
+    log_backup_scans: u64 = shard::LogBackupConfig::default().scans as u64,
+    /// Bytes of past changes that a node logs per second; at least 1 MiB, or 0 for no limit.
+    #[key("log-backup.initial-scan-rate-limit", "size")]
+    log_backup_scan_rate: u64 = shard::LogBackupConfig::default().scan_bytes_per_second,
+
+    /// A region is collected once this, less 1, is the share of its garbage. Values from 0 to 1 act like 1, and those
+    /// above 1.5 like 1.5. A negative value stops all GC. Can be changed at run time.
+    #[key("gc.ratio-threshold", "number")]
+    gc_ratio: f64 = shard::NodeResources::DEFAULT_GC_RATIO,
     /// Lets compactions drop versions below the GC safe point, in addition to the GC worker.
     #[key("gc.enable-compaction-filter", "boolean")]
     gc_compaction_filter: bool = true,
@@ -407,6 +424,10 @@ keys! {
     /// Bandwidth limit per node for backups that have no rate limit of their own; at least 1 MiB, or 0 for no limit.
     #[key("basalt.backup-io-max-bytes-per-sec", "size")]
     backup_bytes_per_second: u64 = shard::BackupConfig::default().default_bytes_per_second,
+    /// Memory for the locks and the unwritten changes of a log backup; at least 16 MiB. It comes out of the budget's
+    /// reserve. Default: a sixteenth of the budget, from 16 to 512 MiB.
+    #[key("basalt.log-backup-memory", "size")]
+    log_backup_memory: Option<u64> = None,
     /// Interval at which a node fetches the GC safe point from PD; at least 100 ms.
     #[key("basalt.gc-poll-interval", "duration")]
     gc_poll_interval: Duration = GcConfig::default().poll_interval,

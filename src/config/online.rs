@@ -1,4 +1,4 @@
-//! Changes of the configuration at run time, through `POST /config`. They last until the node restarts.
+//! Changes of the configuration at run time, through `POST /config`. Except for a stop of GC, a restart ends them.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -12,6 +12,7 @@ use crate::logging::LogFilter;
 pub(super) const LOG_LEVEL: &str = "log.level";
 const CAPACITY: &str = "raftstore.capacity";
 const RESERVE_SPACE: &str = "storage.reserve-space";
+const GC_RATIO: &str = "gc.ratio-threshold";
 const LATENCY_TARGET: &str = "basalt.latency-target";
 const SLOW_THRESHOLD: &str = "basalt.slow-request-threshold";
 
@@ -41,17 +42,18 @@ impl LiveConfig {
                 LOG_LEVEL => level = Some(parse(key, value)?.log_level),
                 CAPACITY => config.capacity = parse(key, value)?.capacity,
                 RESERVE_SPACE => config.reserve_space = parse(key, value)?.reserve_space,
+                GC_RATIO => config.gc_ratio = parse(key, value)?.gc_ratio,
                 LATENCY_TARGET => config.latency_target = parse(key, value)?.latency_target,
                 SLOW_THRESHOLD => config.slow_request_threshold = parse(key, value)?.slow_request_threshold,
                 _ => bail!(
-                    "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE}, {LATENCY_TARGET} and \
-                     {SLOW_THRESHOLD} change at run time: {}",
+                    "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE}, {GC_RATIO}, \
+                     {LATENCY_TARGET} and {SLOW_THRESHOLD} change at run time: {}",
                     refusal(key)
                 ),
             }
         }
         level.map_or(Ok(()), |level| self.log.set(level))?;
-        tracing::info!(changes = %json!(changes), "changed the configuration until the next restart");
+        tracing::info!(changes = %json!(changes), "changed the configuration at run time");
         *current = config;
         Ok(current.disk())
     }
@@ -66,6 +68,10 @@ impl server::ConfigSource for LiveConfig {
 
     fn update(&self, changes: &Map<String, Value>) -> Result<server::DiskConfig, String> {
         self.apply(changes).map_err(|error| crate::error_chain(&error))
+    }
+
+    fn gc_ratio(&self) -> f64 {
+        self.config().gc_ratio
     }
 
     fn latency_target(&self) -> std::time::Duration {

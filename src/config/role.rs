@@ -91,9 +91,11 @@ pub(crate) const ALIASES: [(&str, &str); 4] = [
 
 /// The beginnings of the node's keys whose faulty value in a file is a mistake that a restart skips. Release 0.1.0
 /// ignores these keys, so the file of a running node may have any value for them.
-const SKIPPABLE: [&str; 15] = [
+const SKIPPABLE: [&str; 17] = [
     "backup.",
     "cdc.",
+    "gc.ratio-threshold",
+    "log-backup.",
     "log.",
     "memory-usage-limit",
     "pd.",

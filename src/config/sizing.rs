@@ -103,6 +103,7 @@ impl Sizing {
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
         let cdc_bytes = (total_bytes / 16 / MIB * MIB).clamp(16 * MIB, sizing.shard.cdc.memory_bytes);
         sizing.shard.cdc.memory_bytes = config.cdc_memory.unwrap_or(cdc_bytes);
+        sizing.shard.log_backup.memory_bytes = config.log_backup_memory.unwrap_or(cdc_bytes);
         sizing.size_caches(config, machine, shards);
         sizing.size_large_result();
         sizing.size_write_path(config, shards);
@@ -347,6 +348,13 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             interval: config.cdc_interval,
             scans: config.cdc_scans as usize,
             scan_bytes_per_second: config.cdc_scan_bytes_per_second,
+            ..Default::default()
+        },
+        log_backup: shard::LogBackupConfig {
+            is_enabled: config.log_backup_enabled,
+            flush_interval: config.log_backup_interval,
+            scans: config.log_backup_scans as usize,
+            scan_bytes_per_second: config.log_backup_scan_rate,
             ..Default::default()
         },
         compare: shard::CompareConfig {

@@ -47,6 +47,7 @@ impl Config {
             ("basalt.background-io-max-bytes-per-sec", self.background_bytes_per_second),
             ("basalt.backup-io-max-bytes-per-sec", self.backup_bytes_per_second),
             ("cdc.incremental-scan-speed-limit", self.cdc_scan_bytes_per_second),
+            ("log-backup.initial-scan-rate-limit", self.log_backup_scan_rate),
         ] {
             ensure!(rate == 0 || rate >= MIB, "{key} must be at least 1MiB, or 0 for no limit");
         }
@@ -84,6 +85,15 @@ impl Config {
         ensure!((10..=60_000).contains(&self.cdc_interval.as_millis()), "cdc.min-ts-interval must be from 10ms to 1m");
         ensure!((1..=1024).contains(&self.cdc_scans), "cdc.incremental-scan-concurrency must be from 1 to 1024");
         ensure!(self.cdc_memory.is_none_or(|bytes| bytes >= 16 * MIB), "cdc.sink-memory-quota must be at least 16MiB");
+        ensure!(self.log_backup_interval.as_secs() >= 1, "log-backup.max-flush-interval must be at least 1s");
+        ensure!(
+            (1..=1024).contains(&self.log_backup_scans),
+            "log-backup.initial-scan-concurrency must be from 1 to 1024"
+        );
+        ensure!(
+            self.log_backup_memory.is_none_or(|bytes| bytes >= 16 * MIB),
+            "basalt.log-backup-memory must be at least 16MiB"
+        );
         ensure!(!self.log_stall.is_zero(), "basalt.log-stall must not be 0");
         ensure!(
             !self.labels.keys().any(|name| name.eq_ignore_ascii_case(FAULT_LABEL)),

@@ -94,12 +94,16 @@ fn to_integer(value: &Value) -> Result<u64> {
     integer.with_context(|| format!("expected a non-negative integer, found {value}"))
 }
 
-fn to_ratio(value: &Value) -> Result<f64> {
+fn to_number(value: &Value) -> Result<f64> {
     let number = match value {
         Value::String(text) => text.trim().parse().ok(),
         other => other.as_float().or(other.as_integer().map(|integer| integer as f64)),
     };
-    let ratio = number.filter(|number| (0.0..=1.0).contains(number));
+    number.filter(|number| number.is_finite()).with_context(|| format!("expected a number, found {value}"))
+}
+
+fn to_ratio(value: &Value) -> Result<f64> {
+    let ratio = to_number(value).ok().filter(|number| (0.0..=1.0).contains(number));
     ratio.with_context(|| format!("expected a number from 0 to 1, found {value}"))
 }
 
@@ -182,6 +186,7 @@ macro_rules! format_module {
 }
 
 format_module!(integer: u64, read: to_integer, write: identity);
+format_module!(number: f64, read: to_number, write: identity);
 format_module!(ratio: f64, read: to_ratio, write: identity);
 format_module!(size: u64, read: to_size, write: format_size);
 format_module!(size_in_kib: u64, read: to_size, write: |bytes| format!("{}KiB", bytes >> 10));

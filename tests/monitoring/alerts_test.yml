@@ -187,3 +187,23 @@ tests:
         exp_samples:
           - {labels: '{cluster="bad",alertname="BasaltChangeFeedFailing"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltChangeFeedLagging"}', value: 1}
+
+  - name: log backup
+    interval: 1m
+    input_series:
+      - {series: 'basalt_log_backup_lag_seconds{cluster="bad"}', values: 0+60x370}
+      - {series: 'basalt_log_backup_lag_limit_seconds{cluster="bad"}', values: 90x370}
+      - {series: 'basalt_log_backup_failing{cluster="bad"}', values: 1x370}
+      - {series: 'basalt_gc_stopped{cluster="bad"}', values: 1x370}
+      # A long flush interval, a short outage and a restore.
+      - {series: 'basalt_log_backup_lag_seconds{cluster="good"}', values: 170x370}
+      - {series: 'basalt_log_backup_lag_limit_seconds{cluster="good"}', values: 600x370}
+      - {series: 'basalt_log_backup_failing{cluster="good"}', values: 0x368 1 1}
+      - {series: 'basalt_gc_stopped{cluster="good"}', values: 0x300 1x69}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 370m
+        exp_samples:
+          - {labels: '{cluster="bad",alertname="BasaltGcStopped"}', value: 1}
+          - {labels: '{cluster="bad",alertname="BasaltLogBackupFailing"}', value: 1}
+          - {labels: '{cluster="bad",alertname="BasaltLogBackupLagging"}', value: 1}

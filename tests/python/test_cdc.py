@@ -12,7 +12,7 @@ from client.calls import commit, delete, flush, heart_beat, prewrite, put
 from client.codec import encoded
 from client.ctl import Ctl
 from client.patience import wait_for
-from client.protos import cdc, kv, pdpb
+from client.protos import ImportStub, cdc, kv, pdpb, sst
 
 Event = cdc.Event
 LONG = b"x" * 300
@@ -127,6 +127,17 @@ def test_a_checkpoint_that_gc_has_passed_is_refused(cluster, client, key):
     with closing(Feed(cluster, key, 5)) as feed:
         assert feed.read() == "compatibility"
     assert "GC has passed" in Ctl(cluster.pd_address, "--txn").error("watch", "--from", "5")
+
+
+def test_a_scan_respects_the_tombstones_of_the_ssts_that_it_skips(start):
+    with start("cdc-ssts", keeps_data=True) as cluster:
+        checkpoint = write(cluster, *(put(b"k%04d" % number) for number in range(5000)))
+        ImportStub(cluster.stores[0].channel).Compact(sst.CompactRequest(output_level=-1), timeout=60)
+        last = write(cluster, put(b"k0000", b"new"), put(b"k4999", b"deleted"))
+    with start("cdc-ssts", keeps_data=True) as cluster:
+        assert is_empty(cluster.client(b"k").ask(kv.DeleteRangeRequest(start_key=b"k4999", end_key=b"l")))
+    with start("cdc-ssts") as cluster, closing(Feed(cluster, b"k", checkpoint)) as feed:
+        assert feed.read(last) == [(Event.COMMITTED, b"new", b"v"), (Event.INITIALIZED, b"", b"")]
 
 
 def test_watch_sorts_across_regions_and_resolves_abandoned_locks(cluster, key):

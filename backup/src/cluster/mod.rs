@@ -11,21 +11,18 @@ use bytes::Bytes;
 use net::ChannelConfig;
 use pd_client::PdClient;
 use proto::kvrpcpb::{self as kv, ApiVersion};
-use proto::metapb;
 use proto::rpc::CallContext;
 use serde_json::Value;
 
 use client::{Attempt, Client, Failure, Timeouts};
 pub(crate) use contents::Depth;
 
-use crate::manifest::Keyspaces;
 use crate::range::KeyRange;
 use crate::{Error, Result, Selection};
 
 /// The time limit of a request that may read a whole region. Pings detect a dead store sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-const KEYSPACES_PER_PAGE: u32 = 1024;
 
 /// A connection to a cluster, bound to one core.
 #[derive(derive_more::Deref)]
@@ -37,12 +34,22 @@ impl Cluster {
     /// # Errors
     /// PD has no leader, or no store responds within `retry_timeout`.
     pub async fn connect(endpoints: &[String], tls: Option<net::Tls>, retry_timeout: Duration) -> Result<Cluster> {
+        let mut cluster = Cluster::connect_to_pd(endpoints, tls, retry_timeout).await?;
+        cluster.0.api = cluster.retry("find the API version", async || cluster.probe_api().await).await?;
+        Ok(cluster)
+    }
+
+    /// Like [`connect`](Self::connect), for commands that read no keys and must work while the stores are down.
+    pub async fn connect_to_pd(
+        endpoints: &[String],
+        tls: Option<net::Tls>,
+        retry_timeout: Duration,
+    ) -> Result<Cluster> {
         let config = ChannelConfig { tls, ..Default::default() };
         let pd = PdClient::connect(endpoints, config.clone()).await?;
         let timeouts = Timeouts { call: CALL_TIMEOUT, retry: retry_timeout };
-        let mut cluster = Cluster(Client::new(pd, config, ApiVersion::V1, timeouts));
-        cluster.0.api = cluster.retry("find the API version", async || cluster.probe_api().await).await?;
-        Ok(cluster)
+        // Only this version has keyspaces, so assuming it overlooks none.
+        Ok(Cluster(Client::new(pd, config, ApiVersion::V2, timeouts)))
     }
 
     pub(crate) async fn retry<T>(&self, action: &'static str, attempt: impl AsyncFn() -> Attempt<T>) -> Result<T> {
@@ -75,26 +82,8 @@ impl Cluster {
         self.retry("find the keyspace", async || Ok(Some(self.pd.keyspace_id(name).await?))).await
     }
 
-    pub(crate) async fn keyspaces(&self) -> Result<Keyspaces> {
-        let mut all = Keyspaces::new();
-        loop {
-            let (start, known) = (all.last_key_value().map_or(0, |(id, _)| id + 1), all.len());
-            let list = async || Ok(self.pd.keyspaces(start, KEYSPACES_PER_PAGE).await?);
-            all.extend(self.retry("list the keyspaces", list).await?.into_iter().map(|meta| (meta.id, meta.name)));
-            if all.len() == known {
-                return Ok(all);
-            }
-        }
-    }
-
-    /// Returns the ids of the stores that may lead regions, which excludes removed stores and TiFlash.
-    pub(crate) async fn stores(&self) -> Result<Vec<u64>> {
-        let stores = self.retry("list the stores", async || Ok(self.pd.stores().await?)).await?;
-        let is_tiflash = |label: &metapb::StoreLabel| label.key == "engine" && label.value.starts_with("tiflash");
-        let serves = |store: &metapb::Store| {
-            store.state() != metapb::StoreState::Tombstone && !store.labels.iter().any(is_tiflash)
-        };
-        Ok(stores.into_iter().filter(serves).map(|store| store.id).collect())
+    pub(crate) async fn log_task(&self) -> Result<Option<pd_client::LogTask>> {
+        self.retry("read the log backup task", async || Ok(self.pd.log_task().await?)).await
     }
 
     /// Calls PD's REST API once. `path` follows `/pd/api/v1/`, and a null `body` is not sent.

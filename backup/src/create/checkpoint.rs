@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use proto::backup::{BackupMeta, BackupRange};
 
-use crate::manifest::codec;
+use crate::manifest::{Period, codec};
 use crate::range::{Gaps, KeyRange};
 use crate::verify::FILES_IN_FLIGHT;
 use crate::{Archive, Result};
@@ -21,21 +21,28 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Checkpoint<'a> {
     archive: &'a Archive,
     meta: RefCell<BackupMeta>,
+    period: Period,
     gaps: RefCell<Gaps>,
     /// The number of pieces in the stored copy; `None` before the first save.
     saved: Cell<Option<u64>>,
 }
 
 impl<'a> Checkpoint<'a> {
-    pub(super) async fn load(archive: &Archive) -> Result<Option<BackupMeta>> {
-        archive.read(CHECKPOINT).await?.map(|stored| codec::decode(archive, CHECKPOINT, &stored)).transpose()
+    pub(super) async fn load(archive: &Archive) -> Result<Option<(BackupMeta, Period)>> {
+        let Some(stored) = archive.read(CHECKPOINT).await? else { return Ok(None) };
+        Ok(Some((codec::decode(archive, CHECKPOINT, &stored)?, codec::decode_period(archive, &stored))))
     }
 
     /// Starts from a plan or a loaded checkpoint of `range`, without the pieces whose files are gone, and saves it.
-    pub(super) async fn open(archive: &'a Archive, range: &KeyRange, mut meta: BackupMeta) -> Result<Checkpoint<'a>> {
+    pub(super) async fn open(
+        archive: &'a Archive,
+        range: &KeyRange,
+        mut meta: BackupMeta,
+        period: Period,
+    ) -> Result<Checkpoint<'a>> {
         let pieces = stream::iter(std::mem::take(&mut meta.ranges));
         let (meta, gaps) = (RefCell::new(meta), RefCell::new(Gaps::new(range)));
-        let checkpoint = Checkpoint { archive, meta, gaps, saved: Cell::new(None) };
+        let checkpoint = Checkpoint { archive, meta, period, gaps, saved: Cell::new(None) };
         let check = async |piece: BackupRange| (first_absent(archive, &piece).await, piece);
         let mut checked = pieces.map(check).buffer_unordered(FILES_IN_FLIGHT);
         while let Some((absent, piece)) = checked.next().await {
@@ -78,7 +85,7 @@ impl<'a> Checkpoint<'a> {
     pub(super) async fn save(&self) -> Result<()> {
         let pieces = Some(self.pieces());
         if self.saved.get() != pieces {
-            let stored = codec::encode(self.archive, &self.meta.borrow(), None)?;
+            let stored = codec::encode(self.archive, &self.meta.borrow(), None, self.period)?;
             self.archive.storage.put(CHECKPOINT, stored).await?;
             self.saved.set(pieces);
         }

@@ -102,7 +102,7 @@ impl Collector<'_> {
             }
             .into());
         }
-        self.run.cluster.stores().await
+        Ok(self.run.cluster.data_stores().await?)
     }
 
     /// Asks one store for the gaps until it is dropped, or fails for good.

@@ -19,7 +19,7 @@ use checkpoint::Checkpoint;
 use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
 use crate::cluster::guard::{guarded, interruption, tidy};
-use crate::manifest::{self, Keyspaces, MANIFEST, codec};
+use crate::manifest::{self, Keyspaces, MANIFEST, Period, codec};
 use crate::scope::Scope;
 use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};
 
@@ -75,16 +75,20 @@ impl Run<'_> {
     async fn resume_or_start(&self, id: &str, plan: Option<BackupMeta>) -> Result<Summary> {
         // The previous owner of the claim may have finished meanwhile.
         place::refuse_finished(self.archive).await?;
-        let meta = match (Checkpoint::load(self.archive).await?, plan) {
-            (Some(saved), _) => {
+        let (meta, period) = match (Checkpoint::load(self.archive).await?, plan) {
+            (Some((saved, period)), _) => {
                 self.check_resumable(&saved).await?;
                 self.progress.note("resuming the unfinished backup");
-                saved
+                (saved, Some(period))
             }
-            (None, Some(plan)) => plan,
-            (None, None) => self.plan().await?,
+            (None, Some(plan)) => (plan, None),
+            (None, None) => (self.plan().await?, None),
         };
         let scope = manifest::scope_of(&meta)?;
+        let period = match period {
+            Some(period) => period,
+            None => Period { log_checkpoint: Box::pin(self.log_checkpoint(&scope)).await?, finished: 0 },
+        };
         let request = GcRequest {
             service: format!("basalt-backup-{id}"),
             // An incremental backup needs the deletes since its start, which GC would remove.
@@ -94,7 +98,7 @@ impl Run<'_> {
         };
         let hold = GcHold::acquire(self.cluster, &scope, request).await?;
         // Checking the files of a large unfinished backup can outlast the hold.
-        let checkpoint = guarded(Checkpoint::open(self.archive, &scope.range, meta), hold.keep()).await?;
+        let checkpoint = guarded(Checkpoint::open(self.archive, &scope.range, meta, period), hold.keep()).await?;
         let regions = self.cluster.count_regions(&scope.stored(&scope.range)).await?;
         self.progress.start("backing up", regions, Unit::Regions);
         self.progress.advance(checkpoint.pieces());
@@ -105,7 +109,7 @@ impl Run<'_> {
         }
         hold.renew().await?;
         let meta = checkpoint.into_manifest();
-        self.publish(&meta, &scope).await?;
+        self.publish(&meta, &scope, Period { finished: self.cluster.timestamp().await?, ..period }).await?;
         hold.release().await;
         if meta.files.is_empty() && meta.start_version == 0 {
             self.progress.note(&format!("warning: the backup is empty, because the range has no {} data", scope.mode));
@@ -123,8 +127,8 @@ impl Run<'_> {
         Ok(Some(keyspaces))
     }
 
-    async fn publish(&self, meta: &BackupMeta, scope: &Scope) -> Result<()> {
-        let stored = codec::encode(self.archive, meta, self.keyspaces(scope).await?)?;
+    async fn publish(&self, meta: &BackupMeta, scope: &Scope, period: Period) -> Result<()> {
+        let stored = codec::encode(self.archive, meta, self.keyspaces(scope).await?, period)?;
         // A request that the storage client has repeated finds its own file.
         let is_written = self.archive.storage.put_if_absent(MANIFEST, stored.clone()).await?
             || self.archive.read(MANIFEST).await? == Some(stored);

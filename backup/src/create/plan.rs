@@ -34,6 +34,19 @@ impl Run<'_> {
         if is_same { Ok(()) } else { Err(place::unfinished(self.archive, &origin)) }
     }
 
+    /// Returns the moment from which a log backup can roll a new raw backup forward, or 0. Raw reads have no timestamp.
+    pub(super) async fn log_checkpoint(&self, scope: &Scope) -> Result<u64> {
+        if (scope.mode, scope.api) != (Mode::Raw, ApiVersion::V2) {
+            return Ok(0);
+        }
+        let Some(task) = self.cluster.log_task().await?.filter(|task| task.is_native()) else { return Ok(0) };
+        // An older checkpoint does too, unless the log has a gap after it.
+        let fresh = crate::log::await_checkpoint(self.cluster, &task, self.cluster.timestamp().await?).await;
+        Ok(fresh
+            .inspect_err(|error| self.progress.note(&format!("warning: {error}")))
+            .unwrap_or(task.stored_checkpoint))
+    }
+
     /// Returns the mode that the options name or imply.
     fn named_mode(&self) -> Result<Option<Mode>> {
         let invalid = |why: &str| Err(Error::Invalid(why.into()));

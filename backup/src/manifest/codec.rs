@@ -1,14 +1,14 @@
 //! The bytes of `backupmeta`, which the checkpoint shares.
 //!
 //! The file is a `BackupMeta` message. br's has no checksum. Ours ends with the field `backup_result`, which br does
-//! not read, and which holds the SHA-256 of the bytes before it. A field that br does not know precedes it, with the
-//! names of the keyspaces.
+//! not read, and which holds the SHA-256 of the bytes before it. Fields that br does not know precede it, with the
+//! names of the keyspaces and the backup's [`Period`].
 
 use bytes::Bytes;
 use prost::Message as _;
 use proto::backup::BackupMeta;
 
-use super::{Keyspaces, unsupported};
+use super::{Keyspaces, Period, unsupported};
 use crate::{Archive, Error, Result};
 
 /// The start of `br_version` in the backups that this crate writes.
@@ -27,11 +27,17 @@ struct Extension {
 }
 
 /// Returns the stored form of `meta`, whose `backup_result` must be empty.
-pub(crate) fn encode(archive: &Archive, meta: &BackupMeta, keyspaces: Option<Keyspaces>) -> Result<Bytes> {
+pub(crate) fn encode(
+    archive: &Archive,
+    meta: &BackupMeta,
+    keyspaces: Option<Keyspaces>,
+    period: Period,
+) -> Result<Bytes> {
     let mut plain = meta.encode_to_vec();
     if let Some(keyspaces) = keyspaces {
         plain.extend(Extension { keyspaces_version: KEYSPACES_VERSION, keyspaces }.encode_to_vec());
     }
+    plain.extend(period.encode_to_vec());
     plain.extend(trailer(&plain));
     let stored = archive.seal(plain)?;
     if stored.len() > crate::archive::METADATA_BYTES_MAX {
@@ -58,6 +64,10 @@ pub(super) fn decode_keyspaces(archive: &Archive, stored: &Bytes) -> Result<Opti
         Some(Extension { keyspaces_version: KEYSPACES_VERSION, keyspaces }) => Ok(Some(keyspaces)),
         _ => Err(unsupported("its list of keyspaces has a newer version")),
     }
+}
+
+pub(crate) fn decode_period(archive: &Archive, stored: &Bytes) -> Period {
+    archive.unseal(stored).and_then(|plain| Period::decode(plain).ok()).unwrap_or_default()
 }
 
 fn trailer(body: &[u8]) -> Vec<u8> {

@@ -61,6 +61,17 @@ impl Summary {
     }
 }
 
+/// When the keys were read, for a point-in-time restore. These fields extend `BackupMeta`, and are 0 if unknown.
+#[derive(Clone, Copy, prost::Message)]
+pub(crate) struct Period {
+    /// For raw keys: the checkpoint of the log backup at the start. The backup has every write up to it.
+    #[prost(uint64, tag = "1002")]
+    pub(crate) log_checkpoint: u64,
+    /// A timestamp after the last read.
+    #[prost(uint64, tag = "1003")]
+    pub(crate) finished: u64,
+}
+
 /// A range of user keys, and the files with its data.
 #[derive(Debug)]
 pub(crate) struct Piece<'a> {
@@ -69,6 +80,7 @@ pub(crate) struct Piece<'a> {
 }
 
 /// The metadata of a finished backup.
+#[derive(Default)]
 pub(crate) struct Manifest {
     /// Includes what the index files list.
     pub(crate) meta: BackupMeta,
@@ -76,6 +88,7 @@ pub(crate) struct Manifest {
     pub(crate) digest: Bytes,
     /// The source's keyspaces in the backup's range. br and release 0.2.0 do not record them.
     pub(crate) keyspaces: Option<Keyspaces>,
+    pub(crate) period: Period,
 }
 
 impl Manifest {
@@ -88,7 +101,12 @@ impl Manifest {
         }
         read_indexes(archive, &mut meta).await?;
         let keyspaces = codec::decode_keyspaces(archive, &stored)?;
-        Ok(Manifest { meta, keyspaces, digest: external_storage::sha256(&stored) })
+        Ok(Manifest {
+            meta,
+            keyspaces,
+            period: codec::decode_period(archive, &stored),
+            digest: external_storage::sha256(&stored),
+        })
     }
 
     /// Groups the files of a raw or transactional backup by their range, in key order.

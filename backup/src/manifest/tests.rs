@@ -49,7 +49,8 @@ fn metadata_round_trips_and_every_change_is_detected() {
         for (mode, key) in [(Mode::Txn, None), (Mode::Raw, None), (Mode::Txn, KEY), (Mode::Raw, KEY)] {
             let archive = open(directory, key).await;
             let keyspaces = (mode == Mode::Txn).then(|| Keyspaces::from([(0, "DEFAULT".into()), (7, "shop".into())]));
-            let stored = codec::encode(&archive, &meta(mode), keyspaces.clone()).expect("random bytes");
+            let stored =
+                codec::encode(&archive, &meta(mode), keyspaces.clone(), Default::default()).expect("random bytes");
             assert_eq!(codec::decode_keyspaces(&archive, &stored).expect("a known version"), keyspaces);
             let decoded = codec::decode(&archive, MANIFEST, &stored).expect("it is intact");
             assert_eq!((scope_of(&decoded).expect("it has no tables"), decoded), (scope(mode), meta(mode)));
@@ -72,7 +73,8 @@ fn the_error_tells_what_is_wrong_with_the_key() {
             (KEY, Some(&[7; 16][..]), "the key is wrong"),
             (None, KEY, "is not encrypted"),
         ] {
-            let stored = codec::encode(&open(directory, written).await, &meta(Mode::Txn), None).expect("random bytes");
+            let stored = codec::encode(&open(directory, written).await, &meta(Mode::Txn), None, Default::default())
+                .expect("random bytes");
             let error = codec::decode(&open(directory, read).await, MANIFEST, &stored).expect_err(text);
             assert!(error.to_string().contains(text), "{error}");
         }
@@ -91,8 +93,7 @@ fn pieces_must_be_disjoint_and_complete() {
         (Mode::Raw, vec![("b", "a", "default")], None),
     ] {
         let listed = files.iter().map(|(start, end, cf)| file(start, end, cf)).collect();
-        let manifest =
-            Manifest { meta: BackupMeta { files: listed, ..meta(mode) }, digest: Bytes::new(), keyspaces: None };
+        let manifest = Manifest { meta: BackupMeta { files: listed, ..meta(mode) }, ..Default::default() };
         let pieces = manifest.pieces(&scope(mode)).ok();
         assert_eq!(pieces.map(|pieces| pieces.iter().map(|piece| piece.files.len()).collect()), expected, "{files:?}");
     }

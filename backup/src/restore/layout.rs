@@ -62,7 +62,7 @@ impl Run<'_> {
             }
             Ok(())
         };
-        join_all(self.cluster.stores().await?.into_iter().map(|store| tidy(switch(store)))).await;
+        join_all(self.cluster.data_stores().await?.into_iter().map(|store| tidy(switch(store)))).await;
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 //!
 //! `placement` matches the keyspaces. `record` decides whether the range may be written, and keeps the progress in PD.
 //! `layout` prepares the regions. `ingest` loads one piece through `download`, and `checksum` compares it with the backup.
+//! `replay` adds the changes of a log backup, through `sorter`.
 //!
 //! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
 //! newer deletes in a range that looks empty, or join old versions below the GC safe point, which each replica removes
@@ -13,6 +14,9 @@ mod ingest;
 mod layout;
 mod placement;
 mod record;
+mod replay;
+mod sorter;
+mod subscribers;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +32,9 @@ use checksum::Comparison;
 pub use placement::KeyspaceMatch;
 use placement::{PlacedPiece, Placement};
 use record::Record;
+pub use replay::PointInTime;
+use replay::Replay;
+use sorter::Sorted;
 
 use crate::cluster::Depth;
 use crate::cluster::claim::Claim;
@@ -53,6 +60,8 @@ pub struct RestoreOptions {
     pub keyspace_match: KeyspaceMatch,
     /// Overwrites the keys that the range already has.
     pub allows_non_empty: bool,
+    /// Restores although a log backup or a changefeed would miss the keys.
+    pub allows_unlogged: bool,
     /// The download limit of each store; 0 for none.
     pub bytes_per_second: u64,
     /// The number of pieces in flight; `None` for a few per store.
@@ -68,6 +77,10 @@ pub struct RestoreSummary {
     pub ranges: u64,
     /// Those that were compared with the backup.
     pub verified_ranges: u64,
+    /// The moment to which a log has rolled the backup forward, or 0.
+    pub restored_ts: u64,
+    /// The keys that the log has set or deleted.
+    pub replayed_keys: u64,
 }
 
 /// One run of the command.
@@ -77,6 +90,8 @@ struct Run<'a> {
     options: &'a RestoreOptions,
     progress: &'a dyn Progress,
     manifest: &'a Manifest,
+    /// See [`RestoreSummary::restored_ts`].
+    restored_ts: u64,
     /// The target's keys that the restore may write.
     scope: Scope,
     /// The pieces with selected keys, in the order of the backup.
@@ -97,17 +112,23 @@ struct Run<'a> {
 pub async fn restore(
     cluster: &Cluster,
     archive: &Archive,
+    point: Option<&PointInTime>,
     options: &RestoreOptions,
     progress: &dyn Progress,
 ) -> Result<RestoreSummary> {
-    let manifest = &Manifest::load(archive).await?;
+    let mut manifest = Manifest::load(archive).await?;
     let source = manifest::scope_of(&manifest.meta)?;
     check_api(cluster, &source)?;
+    let replay = match point {
+        Some(point) => Some(Box::pin(Replay::open(point, &mut manifest, &source)).await?),
+        None => None,
+    };
+    let (manifest, restored_ts) = (&manifest, replay.as_ref().map_or(0, |replay| replay.to));
     let placement = Placement::new(cluster, manifest, &source, options).await?;
     let scope = Scope { mode: source.mode, api: cluster.api, range: placement.range.clone() };
     let all_pieces = manifest.pieces(&source)?;
     let pieces = all_pieces.iter().filter_map(|piece| placement.place(piece)).collect();
-    let concurrency = options.concurrency.unwrap_or(PIECES_PER_STORE * cluster.stores().await?.len()).max(1);
+    let concurrency = options.concurrency.unwrap_or(PIECES_PER_STORE * cluster.data_stores().await?.len()).max(1);
     let (id, (limited_stores, unreachable_stores)) = (record::range_id(&scope), Default::default());
     let run = Run {
         cluster,
@@ -115,6 +136,7 @@ pub async fn restore(
         options,
         progress,
         manifest,
+        restored_ts,
         scope,
         pieces,
         id,
@@ -122,15 +144,22 @@ pub async fn restore(
         limited_stores,
         unreachable_stores,
     };
+    run.refuse_subscribers().await?;
     run.refuse_unmatched(&placement, &all_pieces).await?;
-    if run.pieces.is_empty() && manifest.meta.start_version == 0 {
+    let mut changes = None;
+    if let Some(replay) = replay {
+        // Sorting blocks, so it must precede the claim. It takes long, so a range that is not empty is refused first.
+        run.admit().await?;
+        changes = Some(Box::pin(replay.read(&placement, progress)).await?);
+    } else if run.pieces.is_empty() && manifest.meta.start_version == 0 {
         progress.note("warning: the backup has no keys in the selected range");
     }
     let claim = Claim::acquire(cluster, "restore", &run.id).await?;
-    let result = guarded(run.check_and_load(), claim.keep()).await;
+    let result = guarded(run.check_and_load(changes), claim.keep()).await;
     claim.release().await;
     let files = Summary::of(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
-    Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges: result? })
+    let (verified_ranges, replayed_keys) = result?;
+    Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges, restored_ts, replayed_keys })
 }
 
 fn check_api(cluster: &Cluster, source: &Scope) -> Result<()> {
@@ -157,16 +186,21 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the number of pieces that were compared with the backup.
-    async fn check_and_load(&self) -> Result<u64> {
+    /// Returns the number of pieces that were compared with the backup, and that of the replayed keys.
+    async fn check_and_load(&self, changes: Option<Sorted>) -> Result<(u64, u64)> {
         let record = RefCell::new(self.admit().await?);
+        if record.borrow().loaded_pieces > 0 {
+            self.progress.note("resuming the interrupted restore");
+        }
         let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
         verify_files(self.archive, files, self.progress).await?;
         let ts = self.timestamp_after_backup().await?;
         let service = format!("basalt-restore-{}", self.id);
         let request = GcRequest { service, ts, ttl: PAUSE_TTL, remedy: "run the same command again" };
         let hold = GcHold::acquire(self.cluster, &self.scope, request).await?;
+        let saving = futures_util::lock::Mutex::new(());
         let save = async || {
+            let _turn = saving.lock().await;
             let current = record.borrow().clone();
             self.save(&current).await
         };
@@ -174,10 +208,15 @@ impl Run<'_> {
         let load = async {
             self.pause().await?;
             self.split_and_scatter().await?;
-            let verified = self.load_pieces(ts, &record).await?;
+            let (verified, mut replayed) = (self.load_pieces(ts, &record).await?, 0);
+            if let Some(changes) = changes {
+                record.borrow_mut().begin_replay(self.restored_ts);
+                save().await?;
+                replayed = Box::pin(self.replay(changes)).await?;
+            }
             let has_keys = self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
             record.borrow_mut().was_left_empty = !has_keys;
-            Ok(verified)
+            Ok((verified, replayed))
         };
         let stay_paused = keep(PAUSE_TTL / 6, async || self.pause().await);
         let upkeep = try_join4(hold.keep(), stay_paused, keep(SAVE_INTERVAL, &save), interruption());
@@ -195,7 +234,7 @@ impl Run<'_> {
 
     /// Returns a timestamp above the backup's. The data may refer to timestamps of the source, as TiDB's does.
     async fn timestamp_after_backup(&self) -> Result<u64> {
-        let (now, backup_ts) = (self.cluster.timestamp().await?, self.manifest.meta.end_version);
+        let (now, backup_ts) = (self.cluster.timestamp().await?, self.manifest.meta.end_version.max(self.restored_ts));
         if now > backup_ts {
             return Ok(now);
         }

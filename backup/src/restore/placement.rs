@@ -80,7 +80,7 @@ pub(super) struct PlacedPiece<'a> {
 
 /// Where the selected keys belong.
 pub(super) struct Placement {
-    selected: KeyRange,
+    pub(super) selected: KeyRange,
     /// In the order of the backup's keys.
     parts: Vec<Part>,
     /// The selected ranges that have no keyspace in the target, each with the error to report if it has any keys.
@@ -169,6 +169,22 @@ impl Placement {
         match parts.iter().map(|part| part.target.clone()).reduce(|all, target| all.hull(&target)) {
             Some(range) => Ok(Placement { selected, parts, unmatched, range }),
             None => Err(Error::Invalid(unmatched.pop().unwrap_or_default().1)),
+        }
+    }
+
+    /// Returns a key's place in the target, or `None` if it is not selected.
+    pub(super) fn place_key(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        let contains = |range: &KeyRange| base::keys::contains(&range.start, &range.end, key);
+        let before = self.parts[..self.parts.partition_point(|part| part.source.start <= key)].last();
+        match before.filter(|part| contains(&part.source)) {
+            Some(part) => {
+                Ok(key.strip_prefix(&part.old_prefix[..]).map(|rest| [&part.new_prefix[..], rest].concat().into()))
+            }
+            None => self
+                .unmatched
+                .iter()
+                .find(|(range, _)| contains(range))
+                .map_or(Ok(None), |(_, why)| Err(Error::Invalid(why.clone()))),
         }
     }
 

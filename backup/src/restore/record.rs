@@ -35,6 +35,16 @@ pub(super) struct Record {
     /// How keyspaces were matched: empty for by name, `id`, or the id in the source.
     #[prost(string, tag = "8")]
     keyspace_match: String,
+    /// The moment to which a log has rolled the backup forward, or 0.
+    #[prost(uint64, tag = "9")]
+    restored_ts: u64,
+}
+
+impl Record {
+    /// The range is about to differ from the backup, so a later run must not compare them.
+    pub(super) fn begin_replay(&mut self, to: u64) {
+        (self.is_exclusive, self.restored_ts, self.backup_ts) = (false, to, to);
+    }
 }
 
 /// Why a restore may not write to its range.
@@ -64,13 +74,17 @@ impl Run<'_> {
         // An interrupted run with another match has left the keys of other keyspaces.
         let last = last.filter(|last| last.is_finished || last.keyspace_match == keyspace_match);
         let is_empty = !self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
+        let is_ahead = |last: &&Record| {
+            !last.is_finished && last.digest == self.manifest.digest && last.restored_ts > self.restored_ts
+        };
+        if let Some(ahead) = last.as_ref().filter(is_ahead).filter(|_| !is_empty) {
+            let to = crate::Moment(ahead.restored_ts);
+            return Err(Error::Invalid(format!(
+                "an interrupted restore has left keys of {to}; finish it, or delete the range's keys"
+            )));
+        }
         match decide(self.manifest, last, is_empty, self.options.allows_non_empty) {
-            Ok(record) => {
-                if record.loaded_pieces > 0 {
-                    self.progress.note("resuming the interrupted restore");
-                }
-                Ok(Record { keyspace_match, ..record })
-            }
+            Ok(record) => Ok(Record { keyspace_match, ..record }),
             Err(Refusal::NotEmpty) => Err(Error::NotEmpty(self.scope.range.to_string())),
             Err(Refusal::NoBase) => Err(Error::NoBase(self.manifest.meta.start_version)),
         }
@@ -123,6 +137,7 @@ mod tests {
     fn only_an_empty_range_an_interrupted_run_or_a_base_admits_a_restore() {
         let last = |digest: &'static str, source, backup_ts, is_finished| {
             Some(Record {
+                restored_ts: 0,
                 digest: digest.into(),
                 source,
                 backup_ts,
@@ -157,7 +172,8 @@ mod tests {
         ] {
             let case = format!("{since_ts} {last:?} {is_empty} {is_allowed}");
             let meta = BackupMeta { cluster_id: 1, start_version: since_ts, end_version: 20, ..Default::default() };
-            let decided = decide(&Manifest { meta, digest: "new".into(), keyspaces: None }, last, is_empty, is_allowed);
+            let decided =
+                decide(&Manifest { meta, digest: "new".into(), ..Default::default() }, last, is_empty, is_allowed);
             assert_eq!(decided.map(|record| (record.is_exclusive, record.loaded_pieces)), expected, "{case}");
         }
     }

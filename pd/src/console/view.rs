@@ -6,8 +6,11 @@ use crate::leader::LeaderState;
 use crate::leader::history::requests::SlowEntry;
 use crate::leader::regions::health::differences;
 use crate::leader::stores::liveness::store_status;
+use bytes::Bytes;
+use pd_client::Notice;
 use pd_core::schedule::load::{HotPeer, StoreLoad};
 use proto::metapb::{self, StoreState};
+use proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 const OPERATORS_MAX: usize = 50;
@@ -36,6 +39,7 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
         "regions": leader_state.regions.tree().len(),
         "unhealthy_regions": unhealthy,
         "differences": differences(leader_state).iter().map(ToString::to_string).collect::<Value>(),
+        "notices": notices(leader_state),
         "operators": operators(leader_state),
         "points": requests.points,
         "slow_requests": requests.slow.iter().rev().map(describe_slow).collect::<Value>(),
@@ -53,6 +57,17 @@ pub(crate) fn heat_map(leader_state: &LeaderState) -> Value {
         json!({ "time_s": time.seconds(), "loads": loads.iter().map(|load| (load * 10.0).round() / 10.0).collect::<Value>() })
     });
     json!({ "rows": rows.collect::<Value>(), "columns": columns.collect::<Value>() })
+}
+
+fn notices(leader_state: &LeaderState) -> Vec<Notice> {
+    let state = leader_state.peek();
+    let records = Notice::PREFIXES.into_iter().flat_map(|prefix| state.space().prefix(prefix.as_bytes()));
+    let pairs = records.map(|(key, record)| KeyValue {
+        key: Bytes::copy_from_slice(key),
+        value: record.value.clone(),
+        ..Default::default()
+    });
+    Notice::collect(&pairs.collect::<Vec<_>>(), executor::unix_time().millis())
 }
 
 fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {

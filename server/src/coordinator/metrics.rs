@@ -34,3 +34,16 @@ base::metrics! {
         Gauge postponed_regions "Regions that could not be compared, and are tried again.";
     }
 }
+
+base::metrics! {
+    /// Counters of a node's part in the log backup.
+    pub(crate) struct LogBackupMetrics("basalt_log_backup_", []) {
+        Gauge lag_seconds "Age of the latest moment that the log can restore; 0 without a task.";
+        Gauge lag_limit_seconds "The lag from which the task needs attention: three flush intervals and a minute.";
+        Gauge failing "1 while this node cannot read the changes or write them to the storage.";
+        Gauge buffered_bytes "Changes in memory that are not in the storage yet.";
+        Counter flushes_total "Flushes that have written files.";
+        Counter written_bytes_total "Bytes of the data files that were written.";
+        Counter gaps_total "Imports and range deletions that were recorded as gaps of the log.";
+    }
+}

@@ -8,6 +8,7 @@ pub(crate) mod addresses;
 pub(crate) mod balance;
 pub(crate) mod deadlock;
 mod flow;
+pub(crate) mod log_task;
 pub(crate) mod merge;
 pub(crate) mod metrics;
 pub(crate) mod pd_stream;
@@ -29,6 +30,7 @@ use addresses::StoreAddresses;
 use balance::Balancer;
 use deadlock::Detector;
 use flow::FlowStats;
+use log_task::LogTaskState;
 use merge::Merges;
 use metrics::{CompareMetrics, DiskReport};
 use pd_stream::PdStreamMetrics;
@@ -49,6 +51,7 @@ pub(crate) struct Coordinator {
     pub(crate) balancer: Balancer,
     pub(crate) detector: Detector,
     pub(crate) recovery: Recovery,
+    pub(crate) log_task: LogTaskState,
     pub(crate) wake_store_heartbeat: executor::Notify,
     pub(crate) compare_metrics: CompareMetrics,
     pub(crate) pd_metrics: PdStreamMetrics,
@@ -70,6 +73,7 @@ impl Coordinator {
             balancer: Balancer::default(),
             detector: Detector::new(config.pessimistic.wait_max),
             recovery: Recovery::default(),
+            log_task: LogTaskState::default(),
             wake_store_heartbeat: executor::Notify::new(),
             compare_metrics: CompareMetrics::default(),
             pd_metrics: PdStreamMetrics::default(),

@@ -13,6 +13,7 @@
 //! migration can leave a region on two shards, so the coordinator picks one copy and has the other erased.
 
 pub(crate) mod destroyed;
+mod log_checkpoints;
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -27,6 +28,7 @@ use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombston
 
 use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
 use destroyed::DestroyedRangesFile;
+use log_checkpoints::LogCheckpoints;
 
 /// Opens the storage engines of a node's shards.
 pub trait EngineSource: Send + Sync + 'static {
@@ -109,6 +111,7 @@ pub struct Node {
     pub(crate) connection_owners: Arc<ConnectionOwners>,
     pub(crate) backup_workers: Arc<BackupWorkers>,
     pub(crate) cdc_limits: Arc<CdcLimits>,
+    pub(crate) log_checkpoints: LogCheckpoints,
     /// The rate limit for the reads of background comparisons.
     pub(crate) compare_io: base::TokenBucket,
     pub(crate) destroyed_ranges: DestroyedRangesFile,
@@ -135,6 +138,7 @@ impl Node {
             connection_owners: ConnectionOwners::new(cores, &config.shard),
             backup_workers: BackupWorkers::new(config.shard.backup),
             cdc_limits: CdcLimits::new(config.shard.cdc),
+            log_checkpoints: LogCheckpoints::default(),
             compare_io: config.shard.compare.bucket(),
             destroyed_ranges: DestroyedRangesFile::default(),
             config,

@@ -122,6 +122,8 @@ async fn serve(
         spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),
         spawn_background(resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval)),
         spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
+        spawn_background(crate::log_backup::run(node.clone(), coordinator.clone())),
+        spawn_background(crate::pd::notices::post(node.clone(), coordinator.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),
         spawn_background(crate::node::destroyed::keep_saved(node.clone(), host.clone())),
         spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
@@ -193,6 +195,9 @@ async fn start_shards(
         snapshot_sst_bytes: node.config.snapshots.sst_bytes,
     });
     crate::node::destroyed::load(node, &shared.resources).await;
+    gc::switch::load(node, &shared.resources).await;
+    // A log backup may be running until PD says otherwise.
+    shared.resources.gap_switch.set(true);
     shared.resources.disk_budget.set_limit(node.config.shard.background_bytes_per_second);
     shared.resources.overload.set_target(node.config.shard.latency_target);
     shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);

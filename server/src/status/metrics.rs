@@ -12,7 +12,7 @@ use shard::{Control, CoreHost, Shard, ShardMetrics, reply};
 use super::Status;
 use crate::coordinator::Coordinator;
 use crate::coordinator::balance::BALANCER_METRICS;
-use crate::coordinator::metrics::{CompareMetrics, DISK_METRICS};
+use crate::coordinator::metrics::{CompareMetrics, DISK_METRICS, LogBackupMetrics};
 use crate::coordinator::pd_stream::PdStreamMetrics;
 use crate::{MemoryBudget, NodeIdent};
 
@@ -86,6 +86,12 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const GC("basalt_gc_", []) = |resources: shard::NodeResources| {
+        Gauge stopped "1 while `gc.ratio-threshold` is negative." = u64::from(resources.is_gc_stopped());
+    }
+}
+
 /// Returns the declarations of all metrics of a node.
 pub fn metric_families() -> Vec<Family> {
     let shard = [ShardMetrics::TABLE.describe(), SHARD.describe(), TikvService::metric_families()];
@@ -95,7 +101,9 @@ pub fn metric_families() -> Vec<Family> {
         BALANCER_METRICS.describe(),
         DISK_METRICS.describe(),
         BACKGROUND_IO.describe(),
+        GC.describe(),
         CompareMetrics::TABLE.describe(),
+        LogBackupMetrics::TABLE.describe(),
     ];
     let process = [THREAD.describe(), MEMORY.describe(), PROCESS.describe(), TLS_RELOAD_METRICS.describe()];
     [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe(), CPU_QUOTA.describe()]
@@ -123,6 +131,8 @@ pub(crate) fn core_metrics(
     if let Some(coordinator) = coordinator {
         families.extend(PdStreamMetrics::TABLE.read(&coordinator.pd_metrics, &[core]));
         families.extend(CompareMetrics::TABLE.read(&coordinator.compare_metrics, &[core]));
+        families.extend(LogBackupMetrics::TABLE.read(&coordinator.log_task.metrics, &[]));
+        families.extend(GC.read(&host.node.resources, &[]));
         families.extend(BACKGROUND_IO.read(&host.node.resources.disk_budget, &[]));
         families.extend(BALANCER_METRICS.read(&coordinator.balancer, &[core]));
         families.extend(coordinator.disk.get().iter().flat_map(|report| DISK_METRICS.read(report, &[])));

@@ -13,6 +13,7 @@ use proto::rpc::LocalFuture;
 use shard::{CoreHost, ShardDescription, ShardMessage, reply};
 
 use crate::config::ANNOUNCED_VERSION;
+use crate::gc::switch;
 use crate::{ConfigSource, Node, NodeIdent};
 use page::page;
 
@@ -75,7 +76,7 @@ impl HttpHandler for Status {
         let status = self.clone();
         Box::pin(async move {
             if let Some(source) = status.node.config.source.as_deref().filter(|_| request.path == "/config") {
-                return status.config(source, &request);
+                return status.config(source, &request).await;
             }
             if request.method != "GET" {
                 return HttpResponse::text(405, "only GET is supported\n");
@@ -141,21 +142,25 @@ impl Status {
     }
 
     /// Handles `/config`: `GET` shows the configuration, and `POST` sets the dotted keys of a JSON object.
-    fn config(&self, source: &dyn ConfigSource, request: &HttpRequest) -> HttpResponse {
-        let update = || {
+    async fn config(&self, source: &dyn ConfigSource, request: &HttpRequest) -> HttpResponse {
+        let update = async || {
             if request.query.split('&').any(|part| part == "persist=true") {
                 return Err("a change cannot be persisted; edit the configuration file instead".to_owned());
             }
-            let changes = serde_json::from_slice(&request.body);
-            let limits = source.update(&changes.map_err(|error| format!("the body is not a JSON object: {error}"))?)?;
+            let changes = serde_json::from_slice(&request.body)
+                .map_err(|error| format!("the body is not a JSON object: {error}"))?;
+            let limits = source.update(&changes)?;
             *self.node.disk_limits() = limits;
             self.host.node.resources.overload.set_target(source.latency_target());
             self.host.node.resources.set_slow_request_threshold(source.slow_request_threshold());
+            if changes.contains_key(switch::KEY) && !switch::apply(&self.node, &self.host, source.gc_ratio()).await {
+                return Ok(HttpResponse::text(500, "the change applies, but could not be recorded for a restart\n"));
+            }
             Ok(HttpResponse::text(200, ""))
         };
         match request.method.as_str() {
             "GET" => HttpResponse::json(200, source.document()),
-            "POST" => update().unwrap_or_else(|reason| HttpResponse::text(400, format!("{reason}\n"))),
+            "POST" => update().await.unwrap_or_else(|reason| HttpResponse::text(400, format!("{reason}\n"))),
             _ => HttpResponse::text(405, "only GET and POST are supported\n"),
         }
     }

@@ -7,7 +7,7 @@ use shard::RegionError;
 use crate::types::errors::region_error;
 
 #[derive(Debug, derive_more::From)]
-pub(super) enum FeedError {
+pub(crate) enum FeedError {
     #[from]
     Region(RegionError),
     #[from]

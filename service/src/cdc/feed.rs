@@ -10,9 +10,9 @@ use mvcc::txn::TimeStamp;
 use shard::read::{Tap, TapStatus};
 use shard::{AppliedWrite, InjectedBug};
 
+use super::consumer::Consumer;
 use super::error::FeedError;
 use super::quota::{Account, Charge};
-use super::sink::{Payload, Subscriber};
 
 /// Fewer bytes of writes wait for the next round. A consumer cannot use them before it, and they share one job.
 const WAKE_BYTES: usize = 64 << 10;
@@ -45,7 +45,7 @@ impl Inbox {
 }
 
 pub(super) struct Feed {
-    pub(super) subscriber: Arc<Subscriber>,
+    pub(super) subscriber: Arc<dyn Consumer>,
     pub(super) selection: Selection,
     pub(super) tap: Tap,
     pub(super) inbox: Rc<Inbox>,
@@ -92,7 +92,7 @@ impl Feed {
     pub(super) fn resolve(&self, ts: TimeStamp) {
         let resolved = self.resolved.get().max(ts);
         // The next round makes up for one that finds the quota exhausted.
-        if self.subscriber.send(Payload::Resolved(resolved)).is_ok() {
+        if self.subscriber.clone().send_resolved(resolved).is_ok() {
             self.resolved.set(resolved);
         }
     }

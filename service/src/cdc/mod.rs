@@ -6,17 +6,20 @@
 //!  stream: responses ◀───── sink ───── rows, resolved timestamps, and at last an error
 //! ```
 
-mod error;
+pub(crate) mod consumer;
+pub(crate) mod error;
 mod feed;
-mod quota;
-mod resolver;
+pub(crate) mod quota;
+pub(crate) mod resolver;
 mod sink;
 mod stream;
-mod subscription;
+pub(crate) mod subscription;
 
 use std::any::Any;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use base::TokenBucket;
 use executor::Class;
@@ -25,15 +28,17 @@ use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use shard::CdcConfig;
 
 use crate::TikvService;
+use crate::state::cdc_metrics::CdcMetrics;
 use crate::types::semaphore::Semaphore;
 use quota::NodeQuota;
-use resolver::Resolver;
+use resolver::{Pace, Resolver};
 
 /// The feature of a stream whose resolved timestamps name their request.
 const MULTIPLEXING: &str = "stream-multiplexing";
 
 /// A core's jobs that convert writes at a time. A round may wake thousands, and requests need the blocking pool too.
 const CONVERSIONS_MAX: usize = 4;
+const PACE: Pace = Pace { least: Duration::ZERO, per_feed: Duration::from_micros(75) };
 
 /// The limits that all change feeds of a node share.
 pub struct CdcLimits {
@@ -41,6 +46,8 @@ pub struct CdcLimits {
     scans: Arc<Semaphore>,
     scan_rate: TokenBucket,
     memory: Arc<NodeQuota>,
+    lag_seconds: AtomicU64,
+    failures: AtomicU64,
 }
 
 impl CdcLimits {
@@ -52,7 +59,14 @@ impl CdcLimits {
             scans: Semaphore::new(config.scans),
             scan_rate,
             memory: NodeQuota::new(config.memory_bytes),
+            lag_seconds: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
         })
+    }
+
+    /// Returns the highest lag, and the number of subscriptions that have failed, since the last call.
+    pub fn take_lag_and_failures(&self) -> (Duration, u64) {
+        (Duration::from_secs(self.lag_seconds.swap(0, Ordering::Relaxed)), self.failures.swap(0, Ordering::Relaxed))
     }
 }
 
@@ -60,6 +74,7 @@ impl CdcLimits {
 pub struct CdcEndpoint {
     service: Rc<TikvService>,
     limits: Arc<CdcLimits>,
+    metrics: Rc<CdcMetrics>,
     resolver: Rc<Resolver>,
     conversions: Arc<Semaphore>,
 }
@@ -67,9 +82,19 @@ pub struct CdcEndpoint {
 impl CdcEndpoint {
     /// Creates the endpoint for the core of `service`.
     pub fn new(service: &Rc<TikvService>, limits: Arc<CdcLimits>) -> Rc<CdcEndpoint> {
+        CdcEndpoint::with(service, limits, service.cdc.clone(), PACE)
+    }
+
+    pub(crate) fn with(
+        service: &Rc<TikvService>,
+        limits: Arc<CdcLimits>,
+        metrics: Rc<CdcMetrics>,
+        pace: Pace,
+    ) -> Rc<CdcEndpoint> {
         Rc::new(CdcEndpoint {
             service: service.clone(),
-            resolver: Resolver::new(service, limits.config.interval),
+            resolver: Resolver::new(service, limits.clone(), metrics.clone(), pace),
+            metrics,
             conversions: Semaphore::new(CONVERSIONS_MAX),
             limits,
         })

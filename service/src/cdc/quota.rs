@@ -14,13 +14,13 @@ pub(super) struct NodeQuota {
     used: AtomicU64,
 }
 
-pub(super) struct Account {
+pub(crate) struct Account {
     node: Arc<NodeQuota>,
     used: AtomicU64,
 }
 
 /// Bytes that count against an account until it is dropped.
-pub(super) struct Charge {
+pub(crate) struct Charge {
     account: Arc<Account>,
     bytes: u64,
 }
@@ -37,7 +37,7 @@ impl NodeQuota {
 
 impl Account {
     /// Ignores the size of the new charge, so that a row of any size can pass.
-    pub(super) fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, FeedError> {
+    pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> Result<Charge, FeedError> {
         let has_room = self.used.load(Relaxed) + self.node.used.load(Relaxed) < self.node.limit;
         if has_room { Ok(self.force(bytes)) } else { Err(FeedError::Congested) }
     }

@@ -5,35 +5,53 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use base::Instant;
 use executor::Class;
 use mvcc::txn::TimeStamp;
 use shard::read::TapStatus;
 use shard::{ApiMode, InjectedBug};
 
+use super::CdcLimits;
 use super::feed::Feed;
 use crate::TikvService;
+use crate::state::cdc_metrics::CdcMetrics;
 use crate::state::concurrency_manager::PD_TIMEOUT;
 
 const FEEDS_PER_SLICE: usize = 256;
 
-/// The least pause between rounds for each subscription, which bounds their share of the core.
-const PAUSE_PER_FEED: Duration = Duration::from_micros(50);
+/// The least time from one round to the next, besides `cdc.min-ts-interval`.
+pub(crate) struct Pace {
+    pub(crate) least: Duration,
+    /// For each subscription, which bounds the rounds' share of the core.
+    pub(crate) per_feed: Duration,
+}
 
 pub(super) struct Resolver {
     service: Rc<TikvService>,
-    interval: Duration,
+    limits: Arc<CdcLimits>,
+    metrics: Rc<CdcMetrics>,
+    pace: Pace,
     /// The feeds that no round has visited yet.
     added: RefCell<Vec<Weak<Feed>>>,
     is_running: Cell<bool>,
 }
 
 impl Resolver {
-    pub(super) fn new(service: &Rc<TikvService>, interval: Duration) -> Rc<Resolver> {
+    pub(super) fn new(
+        service: &Rc<TikvService>,
+        limits: Arc<CdcLimits>,
+        metrics: Rc<CdcMetrics>,
+        pace: Pace,
+    ) -> Rc<Resolver> {
         Rc::new(Resolver {
             service: service.clone(),
-            interval,
+            limits,
+            metrics,
+            pace,
             added: RefCell::default(),
             is_running: Cell::new(false),
         })
@@ -50,14 +68,24 @@ impl Resolver {
     async fn run(self: Rc<Self>) {
         let mut feeds = self.added.take();
         while !feeds.is_empty() {
-            let next = executor::now() + self.interval.max(PAUSE_PER_FEED * feeds.len() as u32);
+            let next = executor::now()
+                + self.limits.config.interval.max(self.pace.least).max(self.pace.per_feed * feeds.len() as u32);
             self.run_round(&feeds).await;
-            executor::sleep(next.since(executor::now().min(next))).await;
+            self.pause_until(next).await;
             feeds.extend(self.added.take());
             feeds.retain(|feed| feed.strong_count() > 0);
         }
-        self.service.cdc.lag_seconds.set(0);
+        self.metrics.lag_seconds.set(0);
         self.is_running.set(false);
+    }
+
+    /// Keeps the timestamps of raw writes close to the real time meanwhile, since a restore selects by them.
+    async fn pause_until(&self, next: Instant) {
+        while self.service.host.node.api == ApiMode::V2 && executor::now() + self.limits.config.interval < next {
+            executor::sleep(self.limits.config.interval).await;
+            self.fetch_timestamp().await;
+        }
+        executor::sleep(next.since(executor::now())).await;
     }
 
     async fn run_round(self: &Rc<Self>, feeds: &[Weak<Feed>]) {
@@ -70,7 +98,8 @@ impl Resolver {
             executor::yield_now().await;
         }
         let now_ms = fresh.map_or_else(|| executor::unix_time().seconds() * 1000, TimeStamp::millis);
-        self.service.cdc.lag_seconds.set(now_ms.saturating_sub(oldest.millis()) / 1000);
+        self.metrics.lag_seconds.set(now_ms.saturating_sub(oldest.millis()) / 1000);
+        self.limits.lag_seconds.fetch_max(self.metrics.lag_seconds.get(), Ordering::Relaxed);
     }
 
     /// Returns a fresh timestamp, above which this core chooses all its commit timestamps from now on.
@@ -100,7 +129,7 @@ impl Resolver {
 
     async fn confirm(self: Rc<Self>, feed: Rc<Feed>, fresh: TimeStamp) {
         if feed.check().is_ok()
-            && shard::read::confirm_leadership(feed.tap.shard(), feed.subscriber.region).await.is_ok()
+            && shard::read::confirm_leadership(feed.tap.shard(), feed.subscriber.region()).await.is_ok()
             && let Ok(status) = feed.check()
         {
             self.advance(&feed, &status, fresh);
@@ -113,7 +142,7 @@ impl Resolver {
             return;
         }
         let in_flight = if feed.selection.is_raw {
-            let oldest = self.service.causal_ts.oldest_write(feed.subscriber.region);
+            let oldest = self.service.causal_ts.oldest_write(feed.subscriber.region());
             oldest.map(|ts| TimeStamp(ts).prev()).filter(|_| !feed.has_bug(InjectedBug::FeedIgnoresRawWrites))
         } else {
             let oldest = self.service.concurrency.min_lock_ts(&feed.selection.start, &feed.selection.end);

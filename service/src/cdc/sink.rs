@@ -7,11 +7,12 @@ use base::RegionId;
 use bytes::Bytes;
 use executor::{MailboxReceiver, MailboxSender};
 use mvcc::txn::TimeStamp;
+use proto::cdcpb::{self, ChangeDataEvent, event};
 
 use super::CdcLimits;
+use super::consumer::{Budget, Consumer};
 use super::error::FeedError;
 use super::quota::{Account, Charge};
-use crate::types::semaphore::Semaphore;
 
 /// The memory of a queued message besides its rows.
 const MESSAGE_BYTES: usize = 128;
@@ -19,6 +20,8 @@ const MESSAGE_BYTES: usize = 128;
 /// The memory of a subscription without locks or changes.
 const SUBSCRIPTION_BYTES: usize = 2048;
 
+/// A scan pauses while its stream has this many steps unsent.
+const UNSENT_STEPS_MAX: usize = 8;
 /// The size at which a batch ends.
 const BATCH_BYTES: usize = 128 << 10;
 
@@ -42,12 +45,9 @@ pub(super) struct Message {
 }
 
 pub(super) struct Sink {
-    /// The account for changes. Locks and subscriptions have their own, so that they cannot keep all rows from passing.
-    pub(super) quota: Arc<Account>,
-    pub(super) lock_quota: Arc<Account>,
+    budget: Budget,
     subscription_quota: Arc<Account>,
-    /// Limits the stream's places in the node's queue of scans.
-    pub(super) scans: Arc<Semaphore>,
+    step_bytes: usize,
     queue: mpsc::Sender<Message>,
     queued_bytes: AtomicUsize,
     wake: MailboxSender<()>,
@@ -61,14 +61,12 @@ pub(super) struct Receiver {
 
 impl Receiver {
     pub(super) fn new(limits: &CdcLimits) -> Receiver {
-        let [quota, lock_quota, subscription_quota] = [(); 3].map(|()| limits.memory.open_account());
         let ((sender, queue), (wake, woken)) = (mpsc::channel(), executor::mailbox(1));
         Receiver {
             sink: Arc::new(Sink {
-                quota,
-                lock_quota,
-                subscription_quota,
-                scans: Semaphore::new(limits.config.scans),
+                budget: Budget::new(limits),
+                subscription_quota: limits.memory.open_account(),
+                step_bytes: limits.config.step_bytes,
                 queue: sender,
                 queued_bytes: AtomicUsize::new(0),
                 wake,
@@ -100,7 +98,7 @@ impl Receiver {
 pub(super) struct Subscriber {
     pub(super) region: RegionId,
     pub(super) request_id: u64,
-    pub(super) sink: Arc<Sink>,
+    sink: Arc<Sink>,
     is_cancelled: AtomicBool,
     _charge: Charge,
 }
@@ -126,27 +124,8 @@ impl Subscriber {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Checks that the client still wants messages.
-    pub(super) fn check(&self) -> Result<(), FeedError> {
-        if self.is_cancelled.load(Ordering::Relaxed) || self.sink.wake.is_closed() {
-            Err(FeedError::Cancelled)
-        } else {
-            Ok(())
-        }
-    }
-
-    /// Returns the size of the unsent messages of the whole stream.
-    pub(super) fn queued_bytes(&self) -> usize {
-        self.sink.queued_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn send(self: &Arc<Self>, payload: Payload) -> Result<(), FeedError> {
-        self.sink.quota.charge(payload.bytes()).map(|charge| self.push(payload, Some(charge)))
-    }
-
-    /// Sends the last message, which the subscription's own charge covers.
-    pub(super) fn end(self: &Arc<Self>, error: FeedError) {
-        self.push(Payload::End(Box::new(error)), None);
+    fn send(self: &Arc<Self>, payload: Payload) -> Result<(), FeedError> {
+        self.sink.budget.quota.charge(payload.bytes()).map(|charge| self.push(payload, Some(charge)))
     }
 
     fn push(self: &Arc<Self>, payload: Payload, _charge: Option<Charge>) {
@@ -154,5 +133,43 @@ impl Subscriber {
         // The stream may have ended, or have a wake-up pending.
         let _ = self.sink.queue.send(Message { subscriber: self.clone(), payload, _charge });
         let _ = self.sink.wake.try_send(());
+    }
+}
+
+impl Consumer for Subscriber {
+    fn region(&self) -> RegionId {
+        self.region
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.sink.budget
+    }
+
+    fn check(&self) -> Result<(), FeedError> {
+        let is_gone = self.is_cancelled.load(Ordering::Relaxed) || self.sink.wake.is_closed();
+        if is_gone { Err(FeedError::Cancelled) } else { Ok(()) }
+    }
+
+    fn has_room(&self) -> bool {
+        self.sink.queued_bytes.load(Ordering::Relaxed) <= UNSENT_STEPS_MAX * self.sink.step_bytes
+    }
+
+    fn encode(&self, rows: event::Entries) -> Bytes {
+        let event = Some(event::Event::Entries(rows));
+        let events = vec![cdcpb::Event { region_id: self.region.0, request_id: self.request_id, index: 0, event }];
+        proto::rpc::encode(&ChangeDataEvent { events, resolved_ts: None })
+    }
+
+    fn send_rows(self: Arc<Self>, encoded: Bytes) -> Result<(), FeedError> {
+        self.send(Payload::Rows(encoded))
+    }
+
+    fn send_resolved(self: Arc<Self>, ts: TimeStamp) -> Result<(), FeedError> {
+        self.send(Payload::Resolved(ts))
+    }
+
+    /// The subscription's own charge covers this message.
+    fn end(self: Arc<Self>, error: FeedError) {
+        self.push(Payload::End(Box::new(error)), None);
     }
 }

@@ -17,6 +17,7 @@ use proto::rpc::{self, Inbound, Outbound, Status};
 use shard::{ApiMode, Control};
 
 use super::CdcEndpoint;
+use super::consumer::Consumer as _;
 use super::error::FeedError;
 use super::sink::{Message, Payload, Receiver, Sink, Subscriber};
 use super::subscription::Registration;
@@ -99,7 +100,7 @@ impl Stream<'_> {
         let (start, end) = (bound(&request.start_key), bound(&request.end_key));
         let subscriber = Subscriber::new(&self.sink, region, request_id, start.len() + end.len())?;
         self.subscribers.borrow_mut().insert((region, request_id), subscriber.clone());
-        let selection = Selection { start, end, is_raw, filters_loop: request.filter_loop };
+        let selection = Selection { start, end, is_raw, filters_loop: request.filter_loop, is_log: false };
         let (epoch, checkpoint) = (request.region_epoch, TimeStamp(request.checkpoint_ts));
         host.control(
             host.route(region),

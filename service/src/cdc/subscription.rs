@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::keys;
@@ -9,19 +10,19 @@ use bytes::Bytes;
 use cdc::{Capture, IncrementalScan, Rows, Selection};
 use engine::RegionView;
 use executor::{Class, PoolDrop};
-use mvcc::ReadError;
 use mvcc::txn::TimeStamp;
-use proto::cdcpb::{self, ChangeDataEvent, event};
+use mvcc::{Cf, ReadError};
+use proto::cdcpb::event::Entries;
 use proto::kvrpcpb::Context;
 use proto::metapb::RegionEpoch;
 use shard::read::Tap;
 use shard::{InjectedBug, RangePlan, RegionError};
 
 use super::CdcEndpoint;
+use super::consumer::Consumer;
 use super::error::FeedError;
 use super::feed::{Feed, Inbox};
 use super::quota::Charge;
-use super::sink::{Payload, Subscriber};
 use crate::request::start_repair_on;
 use crate::state::backup_metrics::{Tracked, add};
 use crate::state::concurrency_manager::{PD_TIMEOUT, busy};
@@ -31,26 +32,25 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a registration waits for an election, a merge or an engine write.
 const TRANSITION_WAIT: Duration = Duration::from_millis(100);
 
-/// A scan pauses while its stream has this many steps unsent.
-const UNSENT_STEPS_MAX: usize = 8;
-
-/// A scan that is paused for this long ends, because other scans need its permit.
+/// A scan that is paused for this long ends, because other streams need its permit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The same for a log backup, whose flush may take minutes. A scan keeps SSTs from being deleted.
+const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Delays an error that is likely to recur, because TiCDC registers again at once.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
 /// A valid request, on its way to the core of its region.
-pub(super) struct Registration {
-    pub(super) subscriber: Arc<Subscriber>,
-    pub(super) epoch: Option<RegionEpoch>,
-    pub(super) selection: Selection,
-    pub(super) checkpoint: TimeStamp,
+pub(crate) struct Registration {
+    pub(crate) subscriber: Arc<dyn Consumer>,
+    pub(crate) epoch: Option<RegionEpoch>,
+    pub(crate) selection: Selection,
+    pub(crate) checkpoint: TimeStamp,
 }
 
 /// Serves a subscription, and tells its client why it has ended.
-pub(super) async fn serve(endpoint: Rc<CdcEndpoint>, registration: Box<Registration>) {
-    let (metrics, region) = (&endpoint.service.cdc, registration.subscriber.region);
+pub(crate) async fn serve(endpoint: Rc<CdcEndpoint>, registration: Box<Registration>) {
+    let (metrics, region) = (&endpoint.metrics, registration.subscriber.region());
     let _tracked = Tracked::new(&metrics.subscriptions);
     let error = match Box::pin(Subscription::start(&endpoint, &registration)).await {
         Ok(subscription) => subscription.follow().await,
@@ -61,6 +61,7 @@ pub(super) async fn serve(endpoint: Rc<CdcEndpoint>, registration: Box<Registrat
     }
     if matches!(error, FeedError::Congested | FeedError::Read(_) | FeedError::Refused(_)) {
         add(if matches!(error, FeedError::Congested) { &metrics.congested } else { &metrics.failures }, 1);
+        endpoint.limits.failures.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(%region, ?error, "a subscription to changes has failed");
         executor::sleep(FAILURE_PAUSE).await;
     }
@@ -79,10 +80,10 @@ impl<'a> Subscription<'a> {
     async fn start(endpoint: &'a CdcEndpoint, registration: &Registration) -> Result<Subscription<'a>, FeedError> {
         // A wrong registration fails before the queue. A right one keeps neither a snapshot nor writes while in it.
         open_when_settled(endpoint, registration).await?;
-        let waiting = Tracked::new(&endpoint.service.cdc.waiting_scans);
+        let waiting = Tracked::new(&endpoint.metrics.waiting_scans);
         let subscriber = &registration.subscriber;
-        let _place = subscriber.sink.scans.acquire().await;
-        wait_for_client(endpoint, subscriber).await?;
+        let _place = subscriber.budget().scans.acquire().await;
+        wait_for_room(&**subscriber, || subscriber.check()).await?;
         if registration.selection.is_raw && !endpoint.service.causal_ts.is_above(registration.checkpoint.0) {
             // An old batch would put the next writes below the checkpoint.
             let renewed = endpoint.service.causal_ts.renew(&endpoint.service.host, PD_TIMEOUT).await;
@@ -91,9 +92,9 @@ impl<'a> Subscription<'a> {
         let _permit = endpoint.limits.scans.acquire().await;
         drop(waiting);
         let (feed, plan) = open_when_settled(endpoint, registration).await?;
-        let scan = IncrementalScan::new(feed.tap.view()?.fill_cache(false), &feed.selection, registration.checkpoint);
+        let scan = begin_scan(&feed, registration.checkpoint)?;
         endpoint.resolver.add(&feed);
-        let lock_charge = subscriber.sink.lock_quota.force(0);
+        let lock_charge = subscriber.budget().lock_quota.force(0);
         let mut subscription =
             Subscription { endpoint, capture: Capture::new(feed.selection.clone()), feed, lock_charge };
         subscription.scan(&plan, scan).await?;
@@ -103,15 +104,17 @@ impl<'a> Subscription<'a> {
     async fn scan(&mut self, plan: &RangePlan, mut scan: IncrementalScan<RegionView>) -> Result<(), FeedError> {
         let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
         while !scan.is_done() {
-            let room = executor::timeout(STALL_TIMEOUT, wait_for_client(self.endpoint, &self.feed.subscriber));
-            room.await.map_err(|_| FeedError::Congested)??;
+            let limit = if self.feed.selection.is_log { LOG_STALL_TIMEOUT } else { STALL_TIMEOUT };
+            let room = wait_for_room(&*self.feed.subscriber, || self.feed.check().map(drop));
+            executor::timeout(limit, room).await.map_err(|_| FeedError::Congested)??;
             if scan.has_read_locks() && self.feed.has_writes() {
                 base::rare::reached("write during an incremental scan");
                 self.convert_writes().await?;
             }
             let (mut capture, subscriber) = (std::mem::take(&mut self.capture), self.feed.subscriber.clone());
-            let step =
-                move || (scan.step(&mut capture, step_bytes).map(|rows| Output::new(&subscriber, rows)), capture, scan);
+            let step = move || {
+                (scan.step(&mut capture, step_bytes).map(|rows| Output::new(&*subscriber, rows)), capture, scan)
+            };
             let output;
             (output, self.capture, scan) = plan.run(step).await.map_err(RegionError::from)?;
             let pause = limits.scan_rate.take(executor::now(), self.send(output)? as u64);
@@ -162,7 +165,7 @@ impl<'a> Subscription<'a> {
             let (view, resolved) = (self.feed.tap.view()?, self.feed.resolved.get());
             let step = move || {
                 batch.iter().for_each(|write| capture.push(write.changes()));
-                (capture.step(&view, resolved, step_bytes).map(|rows| Output::new(&subscriber, rows)), capture)
+                (capture.step(&view, resolved, step_bytes).map(|rows| Output::new(&*subscriber, rows)), capture)
             };
             let output;
             let _permit = self.endpoint.conversions.acquire().await;
@@ -176,11 +179,15 @@ impl<'a> Subscription<'a> {
     fn send(&mut self, output: Result<Output, ReadError>) -> Result<usize, FeedError> {
         self.feed.check()?;
         self.check_horizon()?;
-        let (Output { encoded, rows, late_versions }, metrics) = (output?, &self.endpoint.service.cdc);
+        let (Output { encoded, rows, late_versions, without_value }, metrics) = (output?, &self.endpoint.metrics);
+        // A lagging replica may apply a commit after the destruction of its range. That must not stop the whole log.
+        if without_value.iter().any(|key| !self.endpoint.service.host.node.resources.destroyed_ranges.contains(key)) {
+            return Err(ReadError::Failed("the value of a committed version is missing".into()).into());
+        }
         self.lock_charge.resize(self.capture.lock_bytes())?;
         let bytes = encoded.len();
         if rows > 0 {
-            self.feed.subscriber.send(Payload::Rows(encoded))?;
+            self.feed.subscriber.clone().send_rows(encoded)?;
         }
         add(&metrics.rows, rows);
         add(&metrics.late_versions, late_versions);
@@ -189,9 +196,18 @@ impl<'a> Subscription<'a> {
 
     /// Compaction filters ignore engine snapshots, so this follows each read.
     fn check_horizon(&self) -> Result<(), FeedError> {
-        let (Selection { start, end, is_raw, .. }, resolved) = (&self.feed.selection, self.feed.resolved.get().0);
-        let horizon = self.feed.tap.shard().ctx.engine.gc_context().horizons().max_in_range(start, end).read_ts;
-        if horizon <= resolved || *is_raw {
+        let (Selection { start, end, is_raw, is_log, .. }, resolved) =
+            (&self.feed.selection, self.feed.resolved.get().0);
+        let gc = self.feed.tap.shard().ctx.engine.gc_context();
+        // Raw keys have no horizon. Other subscribers check the safe point themselves.
+        let horizon = match (is_raw, is_log) {
+            (false, _) => gc.horizons().max_in_range(start, end).read_ts,
+            (true, true) => gc.safe_points().map_or(0, |points| {
+                points.split_range(start, end).iter().map(|(first, _)| points.for_key(first)).fold(0, u64::max)
+            }),
+            (true, false) => 0,
+        };
+        if horizon <= resolved {
             return Ok(());
         }
         Err(FeedError::Refused(format!("GC has removed changes up to {horizon}, beyond the checkpoint {resolved}")))
@@ -210,21 +226,35 @@ struct Output {
     encoded: Bytes,
     rows: u64,
     late_versions: u64,
+    without_value: Vec<Bytes>,
 }
 
 impl Output {
-    fn new(subscriber: &Subscriber, Rows { rows: entries, late_versions, .. }: Rows) -> Output {
-        let (rows, event) = (entries.len() as u64, Some(event::Event::Entries(event::Entries { entries })));
-        let events =
-            vec![cdcpb::Event { region_id: subscriber.region.0, request_id: subscriber.request_id, index: 0, event }];
-        Output { encoded: proto::rpc::encode(&ChangeDataEvent { events, resolved_ts: None }), rows, late_versions }
+    fn new(subscriber: &dyn Consumer, Rows { rows: entries, late_versions, without_value, .. }: Rows) -> Output {
+        Output {
+            rows: entries.len() as u64,
+            encoded: subscriber.encode(Entries { entries }),
+            late_versions,
+            without_value,
+        }
     }
 }
 
-async fn wait_for_client(endpoint: &CdcEndpoint, subscriber: &Subscriber) -> Result<(), FeedError> {
-    while subscriber.queued_bytes() > UNSENT_STEPS_MAX * endpoint.limits.config.step_bytes {
-        subscriber.check()?;
-        executor::sleep(POLL_INTERVAL).await;
+fn begin_scan(feed: &Feed, checkpoint: TimeStamp) -> Result<IncrementalScan<RegionView>, FeedError> {
+    let (view, Selection { start, end, is_raw, is_log, .. }) = (feed.tap.view()?.fill_cache(false), &feed.selection);
+    let limit = if *is_log && feed.has_bug(InjectedBug::LogIgnoresFailedScan) { 3 } else { usize::MAX };
+    let candidates =
+        view.keys_after(if *is_raw { Cf::Default } else { Cf::Write }, start, end, checkpoint.0).take(limit);
+    let scan = IncrementalScan::new(view, &feed.selection, checkpoint);
+    Ok(if checkpoint.is_zero() { scan } else { scan.with_candidates(Box::new(candidates)) })
+}
+
+async fn wait_for_room(subscriber: &dyn Consumer, check: impl Fn() -> Result<(), FeedError>) -> Result<(), FeedError> {
+    let mut pause = POLL_INTERVAL;
+    while !subscriber.has_room() {
+        check()?;
+        executor::sleep(pause).await;
+        pause = FAILURE_PAUSE.min(pause + pause / 8);
     }
     Ok(())
 }
@@ -248,8 +278,8 @@ async fn open_when_settled(
 fn open(endpoint: &CdcEndpoint, registration: &Registration) -> Result<(Rc<Feed>, RangePlan), FeedError> {
     let (subscriber, mut selection) = (registration.subscriber.clone(), registration.selection.clone());
     subscriber.check()?;
-    let shard = endpoint.service.host.local(subscriber.region)?;
-    let context = Context { region_id: subscriber.region.0, region_epoch: registration.epoch, ..Context::default() };
+    let shard = endpoint.service.host.local(subscriber.region())?;
+    let context = Context { region_id: subscriber.region().0, region_epoch: registration.epoch, ..Context::default() };
     let region = shard.read(&context, TimeStamp::ZERO)?.region;
     selection.start = selection.start.max(region.start_key.clone());
     if keys::ends_before(&region.end_key, &selection.end) {
@@ -258,10 +288,10 @@ fn open(endpoint: &CdcEndpoint, registration: &Registration) -> Result<(Rc<Feed>
     if !keys::contains(&selection.start, &selection.end, &selection.start) {
         return Err(FeedError::Refused(format!("the range has no key of region {}", region.id)));
     }
-    let plan = RangePlan::for_backup(&shard, subscriber.region).map_err(RegionError::from)?;
+    let plan = RangePlan::for_backup(&shard, subscriber.region()).map_err(RegionError::from)?;
     let inbox = Rc::<Inbox>::default();
     let (queue, quota, range) =
-        (inbox.clone(), subscriber.sink.quota.clone(), (selection.start.clone(), selection.end.clone()));
+        (inbox.clone(), subscriber.budget().quota.clone(), (selection.start.clone(), selection.end.clone()));
     let tap = Tap::open(&shard, &context, range, move |write| queue.push(write, &quota))?;
     let (resolved, (bound, idle_limit, is_confirming)) = (registration.checkpoint.into(), Default::default());
     Ok((Rc::new(Feed { subscriber, selection, tap, inbox, resolved, bound, idle_limit, is_confirming }), plan))

@@ -36,7 +36,8 @@ impl TikvService {
             return Ok(());
         }
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
-        shard::admin::destroy_on_node(&self.host, start, end).await.map_err(|error| error.to_string())
+        let destroy = Box::pin(shard::admin::destroy_on_node(&self.host, start.clone(), end.clone()));
+        shard::import::unlogged(&self.host, (start, end), destroy, |_| true).await.map_err(|error| error.to_string())
     }
 
     /// Returns the lowest safe timestamp of this store's peers in `range`, or 0 if none is known.

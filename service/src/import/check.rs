@@ -18,9 +18,9 @@ use shard::ShardConfig;
 use shard::staging::StagingError;
 
 use crate::TikvService;
-use crate::import::Importer;
 use crate::import::download::{Entries, with_file};
 use crate::import::stage::{Stager, invalid};
+use crate::import::{Importer, apply};
 
 const SERVICE: &str = "basalt.Restore";
 const METHOD: &str = "CheckRaw";
@@ -51,10 +51,13 @@ impl Service for Checker {
     }
 
     fn shape(&self, method: &str) -> Option<Shape> {
-        (method == METHOD).then_some(Shape::Unary)
+        [METHOD, apply::WRITE_ROWS].contains(&method).then_some(Shape::Unary)
     }
 
-    fn unary(&self, _: &str, _: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
+    fn unary(&self, method: &str, _: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
+        if method == apply::WRITE_ROWS {
+            return Box::pin(apply::write_rows(self.importer.clone(), request));
+        }
         let checker = self.clone();
         Box::pin(async move {
             let request: DownloadRequest = rpc::decode(request)?;

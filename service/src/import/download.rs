@@ -20,7 +20,7 @@ use crate::import::rewrite::Rewriter;
 use crate::import::stage::{Stager, invalid, to_status};
 
 /// Downloads that run at once, per core of the node: one can wait for storage while another is rewritten.
-const RUNNING_PER_CORE: usize = 2;
+pub(super) const RUNNING_PER_CORE: usize = 2;
 
 /// The bytes that one job of the blocking pool reads. Other jobs and cancellation take effect between two.
 const STEP_BYTES: usize = 4 << 20;

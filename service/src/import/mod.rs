@@ -3,10 +3,11 @@
 //! A client first stages a file on every replica, which stores it there without ingesting it. The `write` module builds
 //! the file from pairs, `upload` from a finished SST, and `download` from a backup file with the help of `rewrite`; all
 //! use `stage`. The client then has the leader ingest the file. `duplicates` finds the keys that were imported twice,
-//! and `peer` serves the leader's calls to the other replicas.
+//! and `peer` serves the leader's calls to the other replicas. `apply` writes the changes of a log backup.
 //!
 //! Requests are served on their connection's core, and their file I/O on the blocking pool.
 
+mod apply;
 mod check;
 mod download;
 mod duplicates;
@@ -116,6 +117,16 @@ impl ImportSst for Importer {
 
     async fn download(&self, _: CallContext, request: pb::DownloadRequest) -> Result<pb::DownloadResponse, Status> {
         Ok(Box::pin(download::serve(self, &request)).await)
+    }
+
+    async fn apply(&self, _: CallContext, request: pb::ApplyRequest) -> Result<pb::ApplyResponse, Status> {
+        self.check_cluster(&request.context.clone().unwrap_or_default())?;
+        Ok(Box::pin(apply::serve(self, request)).await)
+    }
+
+    /// `Apply` leaves no files.
+    async fn clear_files(&self, _: CallContext, _: pb::ClearRequest) -> Result<pb::ClearResponse, Status> {
+        Ok(pb::ClearResponse::default())
     }
 
     async fn ingest(&self, _: CallContext, request: pb::IngestRequest) -> Result<pb::IngestResponse, Status> {

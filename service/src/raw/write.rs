@@ -207,10 +207,16 @@ impl Request {
             self.leader_snapshot(&context).await?;
             return Ok(kv::RawDeleteRangeResponse::default());
         }
-        let start = reader.mode.prefix(&message.start_key).into();
+        let start = Bytes::from(reader.mode.prefix(&message.start_key));
         let end = if message.end_key.is_empty() { Bytes::new() } else { reader.mode.prefix(&message.end_key).into() };
+        let (host, range) = (self.service.host.clone(), (start.clone(), end.clone()));
         let changes = vec![Modify::DeleteRange { cf: reader.cf, start, end }];
-        self.write_with(&context, changes, WriteOptions::default(), Stamp::default()).await?;
+        let delete = Box::pin(self.write_with(&context, changes, WriteOptions::default(), Stamp::default()));
+        let is_in_doubt = |error: &CommandError| matches!(error, CommandError::Region(RegionError::Undetermined));
+        match reader.mode {
+            RawMode::V2 => shard::import::unlogged(&host, range, delete, is_in_doubt).await?,
+            RawMode::V1 | RawMode::V1Ttl => delete.await?,
+        }
         Ok(kv::RawDeleteRangeResponse::default())
     }
 

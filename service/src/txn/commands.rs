@@ -225,18 +225,24 @@ impl Request {
         self.check_length(&message.start_key)?;
         self.check_length(&message.end_key)?;
         let changes = command::delete_range(&message);
-        if changes.is_empty() {
+        let Some(mvcc::Modify::DeleteRange { start, end, .. }) = changes.first().cloned() else {
             self.leader_snapshot(&context).await?;
             return Ok(kv::DeleteRangeResponse::default());
-        }
+        };
         let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-        // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
-        let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
         let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
         let options = WriteOptions { deadline: self.deadline, retry, ..Default::default() };
-        let done = shard.write_with(&context, changes, options).await?;
-        remove_memory_locks(&shard, region, &replaced);
-        shard.record_range_deletion(region);
+        let delete = Box::pin(async {
+            // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
+            let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
+            let done = shard.write_with(&context, changes, options).await?;
+            remove_memory_locks(&shard, region, &replaced);
+            shard.record_range_deletion(region);
+            Ok(done)
+        });
+        let done =
+            shard::import::unlogged(&self.service.host, (start, end), delete, shard::RegionError::is_undetermined)
+                .await?;
         self.tracker.record_write(&done);
         Ok(kv::DeleteRangeResponse::default())
     }

@@ -9,9 +9,6 @@ use crate::peer::{PeerState, Phase};
 use crate::state::{Check, Shard, check_peers_in_slices};
 use crate::types::{InjectedBug, add};
 
-/// A region is swept when 1/N of it is estimated to be garbage. Equivalent to TiKV's `gc.ratio-threshold`.
-const GARBAGE_FRACTION: u64 = 10;
-
 /// A region up to this size is swept for any garbage.
 const SMALL_REGION_BYTES: u64 = 1 << 20;
 
@@ -50,8 +47,8 @@ pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> (Vec
                 .map(|bytes| (peer.activity.garbage.skipped.get(), bytes.min(peer.meta.approximate_bytes), region)),
         );
         let safe_point = safe_points.for_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
-        let is_due = safe_point > 0 && due_bytes_at(peer, safe_point).is_some();
-        if !is_due && due_bytes_at(peer, u64::MAX).is_some() {
+        let is_due = safe_point > 0 && due_bytes_at(shard, peer, safe_point).is_some();
+        if !is_due && due_bytes_at(shard, peer, u64::MAX).is_some() {
             shard.peers.checks.keep(Check::LaterGc, region);
         }
         is_due
@@ -68,23 +65,27 @@ pub(crate) fn due_bytes(shard: &Shard, peer: &PeerState, safe_points: &SafePoint
     if safe_point == 0 || !is_collectable(shard, peer) || executor::now() < peer.activity.garbage.retry_at {
         return None;
     }
-    due_bytes_at(peer, safe_point)
+    due_bytes_at(shard, peer, safe_point)
 }
 
 /// Returns the estimated bytes of garbage at `safe_point`, if they justify a sweep.
-fn due_bytes_at(peer: &PeerState, safe_point: u64) -> Option<u64> {
+fn due_bytes_at(shard: &Shard, peer: &PeerState, safe_point: u64) -> Option<u64> {
     let meta = &peer.meta;
     // Without an estimate of the garbage, the region is due. The worker then produces one.
     let Some(forecast) = &meta.stats.garbage else { return Some(0) };
     let bytes = forecast.bytes_at(safe_point);
-    let is_due = bytes >= meta.approximate_bytes / GARBAGE_FRACTION
+    let is_due = bytes >= (meta.approximate_bytes as f64 * shard.ctx.resources.garbage_share()) as u64
         || meta.approximate_bytes <= SMALL_REGION_BYTES
         || peer.activity.garbage.skipped.get() >= HOT_SKIPPED_ENTRIES.max(meta.stats.write_records);
     (bytes > 0 && is_due).then_some(bytes)
 }
 
-/// Returns whether GC may delete a peer's data: the peer is serving, and is not being removed, merged or flashed back.
+/// Returns whether GC is on, and the peer is serving and is not being removed, merged or flashed back.
 pub(crate) fn is_collectable(shard: &Shard, peer: &PeerState) -> bool {
     let is_held = peer.meta.region.is_in_flashback && !shard.ctx.config.is_injected(InjectedBug::GcOvertakesFlashback);
-    peer.phase == Phase::Serving && !peer.removal.pending_remove && !peer.is_merging() && !is_held
+    peer.phase == Phase::Serving
+        && !peer.removal.pending_remove
+        && !peer.is_merging()
+        && !is_held
+        && !shard.ctx.resources.is_gc_stopped()
 }

@@ -12,6 +12,7 @@ use crate::types::records::HorizonPart;
 
 /// Raises the safe points, and wakes the GC worker if one has advanced.
 pub fn raise_safe_point(shard: &Shard, safe_points: impl Into<SafePoints>) {
+    shard.ctx.engine.gc_context().stop_filters(shard.ctx.resources.is_gc_stopped());
     if shard.ctx.engine.gc_context().set_safe_points(safe_points) {
         shard.run_state.wake(Background::Gc);
     }

@@ -3,8 +3,10 @@
 //! A sweep removes a key's delete marker because it has already removed the older versions, and an old version because
 //! it has seen a newer one. Neither holds once the range is replaced, so all its reads and writes use one [`RangePlan`].
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::RegionId;
@@ -27,6 +29,7 @@ const ATTEMPTS_MAX: u32 = 16;
 
 /// The pause before each further attempt.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A sweep of transactional or raw data.
 pub(super) trait GcSweep: Send + 'static {
@@ -104,11 +107,13 @@ pub(super) struct Sweeper {
     shard: Rc<Shard>,
     /// Bytes of deletions since the last flush request.
     unflushed: Cell<u64>,
+    /// The last stop of GC after which each region has caught up.
+    caught_up: RefCell<BTreeMap<RegionId, u64>>,
 }
 
 impl Sweeper {
     pub(super) fn new(shard: Rc<Shard>) -> Sweeper {
-        Sweeper { shard, unflushed: Cell::new(0) }
+        Sweeper { shard, unflushed: Cell::new(0), caught_up: RefCell::default() }
     }
 
     /// Sweeps `region` from `start`. Returns the forecast of its later garbage, or `None` if the sweep was interrupted.
@@ -122,6 +127,7 @@ impl Sweeper {
         start: &[u8],
         sweep_from: impl Fn(&[u8]) -> S,
     ) -> Result<Option<GarbageForecast>, TaskError> {
+        self.catch_up(RegionId(region.id)).await?;
         let (mut from, mut forecast, mut attempts) = (start.to_vec(), GarbageForecast::default(), 0);
         while attempts < ATTEMPTS_MAX {
             let mut progress = Progress { frontier: from.clone(), forecast: GarbageForecast::default() };
@@ -136,6 +142,29 @@ impl Sweeper {
             (from, attempts) = if progress.frontier > from { (progress.frontier, 0) } else { (from, attempts + 1) };
         }
         Ok(None)
+    }
+
+    /// Applies all that was committed while GC was stopped. A lagging replica may have a restored Delete, and not yet
+    /// the older Put that it hides.
+    async fn catch_up(&self, region: RegionId) -> Result<(), TaskError> {
+        let stops = self.shard.ctx.resources.gc_stops.load(Ordering::SeqCst);
+        if let Some((mut context, _)) = self
+            .shard
+            .context_of(region)
+            .filter(|_| !self.has_caught_up(region) && !self.shard.ctx.resources.is_gc_stopped())
+        {
+            context.replica_read = true;
+            let read =
+                executor::timeout(CATCH_UP_TIMEOUT, Box::pin(crate::read::replica_read(&self.shard, &context))).await;
+            read.map_err(|_| TaskError::Refused("the replica has not caught up since GC was stopped"))??;
+            self.caught_up.borrow_mut().insert(region, stops);
+        }
+        Ok(())
+    }
+
+    fn has_caught_up(&self, region: RegionId) -> bool {
+        self.caught_up.borrow().get(&region).copied().unwrap_or(0)
+            == self.shard.ctx.resources.gc_stops.load(Ordering::SeqCst)
     }
 
     /// Runs `sweep` under one plan.
@@ -232,7 +261,8 @@ impl Sweeper {
     }
 
     fn check_collectable(&self, plan: &RangePlan) -> Result<(), Interruption> {
-        let may_collect = is_collectable(&self.shard, plan.peer(&mut self.shard.peers.borrow_mut())?);
+        let may_collect = is_collectable(&self.shard, plan.peer(&mut self.shard.peers.borrow_mut())?)
+            && self.has_caught_up(RegionId(plan.region().id));
         if may_collect && !self.shard.run_state.is_closing() { Ok(()) } else { Err(Interruption::Unavailable) }
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod ingest;
 mod lost;
 mod propose;
 mod quorum;
+mod unlogged;
 mod visibility;
 
 use std::rc::Rc;
@@ -27,7 +28,8 @@ use proto::{kvrpcpb, metapb};
 pub use collect::collect_if_due;
 pub use confirm::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
 pub use lost::{GIVE_UP_METHOD, ImportProgress, give_up};
-pub use propose::{ImportError, ingest};
+pub use propose::{ImportError, ingest, write_versions};
+pub use unlogged::unlogged;
 
 use crate::read::wait_for_lease;
 use crate::router::core::CoreHost;

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use base::{RegionId, StoreId};
+use bytes::Bytes;
 use executor::Class;
 use mvcc::{Cf, Modify};
 use proto::import_sstpb::SstMeta;
@@ -15,7 +16,7 @@ use raftstore::epoch::epoch_of;
 use crate::apply::check_import;
 use crate::import::confirm::{StagedFiles, discard_at};
 use crate::import::quorum::confirm_at_quorum;
-use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard};
+use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard, unlogged};
 use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};
 use crate::router::core::CoreHost;
 use crate::staging::{FileId, StagedFile, StagingError};
@@ -52,15 +53,62 @@ pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Resu
     }
     // A write record must never be visible without its value.
     ids.sort_by_key(|id| id.cf != Cf::Default);
+    let Some(files) = ids.iter().map(|id| host.node.resources.staging.latest(*id)).collect::<Option<Vec<_>>>() else {
+        on_shard(host, region, RegionError::Closing, async move |shard| check_leader(&shard, &context, &ids)).await?;
+        return Err(not_staged(host.node.store));
+    };
+    let range = hull(files.iter().flat_map(|file| &file.meta.range).flat_map(|range| [&range.start, &range.end]));
+    drop(files);
     let work = async move |shard: Rc<Shard>| match ingest_on(&shard, &context, &ids).await {
         Err(ImportError::Region(error)) => Err(error),
         result => Ok(result),
     };
-    let ingested = on_shard(host, region, RegionError::Undetermined, work).await;
+    let work = Box::pin(async { on_shard(host, region, RegionError::Undetermined, work).await? });
+    let ingested = unlogged(host, range, work, |error| *error == RegionError::Undetermined.into()).await;
     if host.node.api == ApiMode::V2 && host.shards().iter().any(|shard| keeps_timestamps(shard)) {
         host.run_on(host.route(region), async move |host: Rc<CoreHost>| host.invalidate_timestamps(region)).await;
     }
-    ingested?
+    ingested
+}
+
+/// Writes versions with timestamps of the past, without latches or conflict checks.
+///
+/// # Errors
+/// Those of a write. After [`RegionError::Undetermined`], some may have been written.
+pub async fn write_versions(host: &CoreHost, context: Context, changes: Vec<Modify>) -> Result<(), RegionError> {
+    let region = RegionId(context.region_id);
+    let range = hull(changes.iter().flat_map(|change| match change {
+        Modify::Put { key, .. } | Modify::Delete { key, .. } => [key, key],
+        Modify::DeleteRange { start, end, .. } => [start, end],
+    }));
+    let has_raw_keys = host.node.api == ApiMode::V2 && base::keys::overlaps(&range.0, &range.1, b"r", b"s");
+    let work = async move |shard: Rc<Shard>| {
+        shard.check_accepts_write(&context)?;
+        if has_raw_keys {
+            shard.ctx.emit(ShardEvent::ImportStarting(region));
+        }
+        shard.write(&context, changes, false, None).await.map(drop)
+    };
+    unlogged(
+        host,
+        range,
+        Box::pin(on_shard(host, region, RegionError::Undetermined, work)),
+        RegionError::is_undetermined,
+    )
+    .await
+}
+
+/// Returns the smallest range with `keys`, or all keys if there are none.
+fn hull<'a>(keys: impl Iterator<Item = &'a Bytes> + Clone) -> (Bytes, Bytes) {
+    keys.clone()
+        .min()
+        .zip(keys.max())
+        .map(|(first, last)| (first.clone(), [&last[..], &[0]].concat().into()))
+        .unwrap_or_default()
+}
+
+fn not_staged(store: StoreId) -> ImportError {
+    ImportError::NotStaged(store, "it was not written, or was ingested already".into())
 }
 
 fn keeps_timestamps(shard: &Shard) -> bool {
@@ -69,8 +117,7 @@ fn keeps_timestamps(shard: &Shard) -> bool {
 
 async fn ingest_on(shard: &Rc<Shard>, context: &Context, ids: &[FileId]) -> Result<(), ImportError> {
     let stores = check_leader(shard, context, ids)?;
-    let not_staged = || ImportError::NotStaged(shard.ctx.store, "it was not written, or was ingested already".into());
-    let files = ids.iter().map(|id| shard.ctx.resources.staging.latest(*id).ok_or_else(not_staged));
+    let files = ids.iter().map(|id| shard.ctx.resources.staging.latest(*id).ok_or_else(|| not_staged(shard.ctx.store)));
     let files = files.collect::<Result<Vec<_>, _>>()?;
     let ssts: Vec<SstMeta> = files.iter().map(|file| file.meta.clone()).collect();
     let ttl_starts = files.iter().map(|file| file.ttl_start).collect();

@@ -43,7 +43,7 @@ pub enum Control {
     Snapshot(SnapshotMessage),
     /// To the transaction layer of every core.
     Txn(TxnMessage),
-    /// To the core of a region: a subscription to its changes, whose type only the service knows.
+    /// A subscription to the changes of one region or of all the core's leaders, whose type only the service knows.
     Subscribe(Box<dyn std::any::Any + Send>),
     /// To any core: a function to run there.
     Call(CoreCall),
@@ -70,6 +70,14 @@ pub enum CoordinatorMessage {
     MigrationCommit { ticket: MigrationTicket, reply: MigrationReply },
     /// Allocates `count` timestamps from PD, and replies with the last.
     Timestamps { count: u32, reply: Reply<Result<u64, CoordinatorError>> },
+    /// Reads the log backup task from PD. Replies with its revision and name, if there is one.
+    LogTask { reply: Reply<Result<Option<(i64, String)>, CoordinatorError>> },
+    /// Flushes the log backup, and replies whether that has succeeded in time.
+    FlushLog { reply: Reply<bool> },
+    /// Records a gap of the log backup in an encoded range. Replies with its id, unless no task needs it.
+    OpenGap { start: Bytes, end: Bytes, reply: Reply<Result<Option<u64>, CoordinatorError>> },
+    /// The operation of a gap has finished, or has failed without effect. Replies even if that is not recorded.
+    CloseGap { id: u64, has_effect: bool, reply: Reply<()> },
     /// A transaction starts waiting for a lock; `id` is unique on this node. `on_deadlock` receives the cycle, this
     /// edge first, or is dropped when the wait ends. `None` skips detection.
     Wait { id: u64, wait: mvcc::txn::Wait, on_deadlock: Option<Reply<Vec<mvcc::txn::Wait>>> },

@@ -11,6 +11,7 @@ use crate::types::cdc_config::CdcConfig;
 use crate::types::compare_config::CompareConfig;
 use crate::types::injected_bug::InjectedBug;
 use crate::types::load::LoadSplitConfig;
+use crate::types::log_backup::LogBackupConfig;
 
 /// The configuration of a shard.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -156,6 +157,8 @@ pub struct ShardConfig {
     pub backup: BackupConfig,
     /// Settings for change feeds.
     pub cdc: CdcConfig,
+    /// Settings for log backup.
+    pub log_backup: LogBackupConfig,
     /// Limits for imported files.
     pub import: ImportConfig,
     /// Compaction checks, the scrub and flow control.

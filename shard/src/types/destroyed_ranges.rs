@@ -40,6 +40,16 @@ impl DestroyedRanges {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = ranges;
     }
 
+    /// Returns whether an encoded key is in one of the ranges.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let key = hex::encode_upper(key);
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .iter()
+            .any(|range| range.start_key <= key && key < range.end_key)
+    }
+
     /// Returns the ranges whose data a snapshot of `region` may lack.
     pub(crate) fn for_snapshot(&self, region: &metapb::Region) -> Vec<DestroyedRange> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();

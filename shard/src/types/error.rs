@@ -103,6 +103,13 @@ pub enum RegionError {
     Undetermined,
 }
 
+impl RegionError {
+    /// Returns whether the write may have been applied, or may still be.
+    pub fn is_undetermined(&self) -> bool {
+        *self == RegionError::Undetermined
+    }
+}
+
 pub(crate) fn busy(reason: &str) -> RegionError {
     RegionError::ServerIsBusy { reason: reason.into(), backoff_ms: 100 }
 }

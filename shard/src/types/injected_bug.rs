@@ -215,6 +215,16 @@ pub enum InjectedBug {
     FeedIgnoresFlashback,
     /// It is sent before the rows of applied writes.
     ResolvedTsOvertakesRows,
+    /// A log backup publishes checkpoints from after it has closed its buffer.
+    LogCheckpointAfterBuffer,
+    /// A flush that is retried publishes new checkpoints.
+    LogRetryRaisesCheckpoint,
+    /// A log backup goes on after a failed scan.
+    LogIgnoresFailedScan,
+    /// The names of its data files have only the global checkpoint.
+    LogFileNamesCollide,
+    /// It records no imports and range deletions.
+    LogOmitsGaps,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

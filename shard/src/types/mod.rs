@@ -17,6 +17,7 @@ pub(crate) mod key_ranges;
 pub(crate) mod links;
 pub(crate) mod liveness;
 pub(crate) mod load;
+pub(crate) mod log_backup;
 pub(crate) mod log_budget;
 pub(crate) mod log_latency;
 pub(crate) mod metrics;

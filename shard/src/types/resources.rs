@@ -12,6 +12,7 @@ use crate::types::destroyed_ranges::DestroyedRanges;
 use crate::types::disk_usage::DiskGauge;
 use crate::types::gc_backlog::GcBacklog;
 use crate::types::liveness::Liveness;
+use crate::types::log_backup::GapSwitch;
 use crate::types::log_budget::LogBudget;
 use crate::types::overload::OverloadGauge;
 use crate::types::peer_registry::PeerRegistry;
@@ -39,6 +40,10 @@ pub struct NodeResources {
     /// The rate limit for GC reads and deletions.
     pub gc_io: TokenBucket,
     pub(crate) gc_backlog: GcBacklog,
+    /// The bits of `gc.ratio-threshold`.
+    gc_ratio: AtomicU64,
+    /// How often GC was stopped. Stops before the last start count once.
+    pub gc_stops: AtomicU64,
     /// The same limit for size scans. They take a whole region at once, behind which GC must not queue.
     pub(crate) size_scan_io: TokenBucket,
     /// When the next SST may be recompressed, as the nanoseconds of an instant.
@@ -55,6 +60,8 @@ pub struct NodeResources {
     pub import_switches: ImportSwitches,
     /// The queue and the speed limit of downloads.
     pub downloads: Downloads,
+    /// Whether the gaps of a log backup are recorded.
+    pub gap_switch: GapSwitch,
     /// The stores whose Raft messages are refused.
     pub removed_stores: RemovedStores,
     /// The ranges that this store may lack because of `UnsafeDestroyRange`.
@@ -77,6 +84,9 @@ impl Drop for PdOutage<'_> {
 }
 
 impl NodeResources {
+    /// The default of `gc.ratio-threshold`.
+    pub const DEFAULT_GC_RATIO: f64 = 1.1;
+
     /// Keeps other stores from transferring leaders to this one, until the result is dropped.
     #[must_use]
     pub fn report_pd_outage(&self) -> impl Sized {
@@ -100,6 +110,9 @@ impl NodeResources {
             size_scan_io: TokenBucket::new(gc_io.rate(), gc_io.rate() / 10),
             gc_io,
             gc_backlog: GcBacklog::default(),
+            gc_ratio: NodeResources::DEFAULT_GC_RATIO.to_bits().into(),
+            gc_stops: AtomicU64::new(0),
+            gap_switch: GapSwitch::default(),
             background: Arc::default(),
             lock_bytes,
             has_oversize_response: AtomicBool::new(false),
@@ -113,6 +126,22 @@ impl NodeResources {
             liveness,
             log_budget: LogBudget::default(),
         })
+    }
+
+    /// Sets `gc.ratio-threshold`.
+    pub fn set_gc_ratio(&self, ratio: f64) {
+        self.gc_ratio.store(ratio.to_bits(), Ordering::SeqCst);
+        self.gc_stops.fetch_add((ratio < 0.0).into(), Ordering::SeqCst);
+    }
+
+    /// Returns whether that is negative, so that no version may be collected.
+    pub fn is_gc_stopped(&self) -> bool {
+        f64::from_bits(self.gc_ratio.load(Ordering::SeqCst)) < 0.0
+    }
+
+    /// Returns the share of garbage from which a region is swept.
+    pub(crate) fn garbage_share(&self) -> f64 {
+        (f64::from_bits(self.gc_ratio.load(Ordering::Relaxed)) - 1.0).clamp(0.0, 0.5)
     }
 
     /// Returns the time from which a request is reported to PD as slow.

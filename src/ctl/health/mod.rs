@@ -5,6 +5,7 @@
 
 mod differences;
 mod members;
+mod notices;
 mod regions;
 mod stores;
 
@@ -108,6 +109,9 @@ async fn check(cluster: &Cluster, report: &mut Report) {
     }
     if let Err(error) = Box::pin(differences::check(cluster, report)).await {
         report.unchecked("the comparisons of replicas", &error);
+    }
+    if let Err(error) = Box::pin(notices::check(cluster, report)).await {
+        report.unchecked("the log backup and the change feeds", &error);
     }
 }
 

@@ -10,6 +10,8 @@ use proto::{metapb, pdpb};
 use super::call_context;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Under this service id, TiDB learns how far the other services let GC run.
+const GC_WORKER: &str = "gc_worker";
 /// How long one member may take to report the leader.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -164,9 +166,14 @@ impl Pd {
             let (service_id, ttl) = ("simulator".into(), 1 << 20);
             let request = pdpb::UpdateServiceSafePointV2Request { header, keyspace_id, service_id, safe_point, ttl };
             let held = pd.update_service_safe_point_v2(call_context(TIMEOUT), &request).await?;
+            let is_held = held.header.is_some_and(|header| header.error.is_none()) && held.min_safe_point <= safe_point;
+            let request =
+                pdpb::UpdateServiceSafePointV2Request { service_id: GC_WORKER.into(), ttl: i64::MAX, ..request };
+            let safe_point =
+                safe_point.min(pd.update_service_safe_point_v2(call_context(TIMEOUT), &request).await?.min_safe_point);
             let request = pdpb::UpdateGcSafePointV2Request { header, keyspace_id, safe_point };
             pd.update_gc_safe_point_v2(call_context(TIMEOUT), &request).await?;
-            Ok(held.header.is_some_and(|header| header.error.is_none()) && held.min_safe_point <= safe_point)
+            Ok(is_held)
         });
         calls.await
     }
@@ -180,6 +187,14 @@ impl Pd {
 
     pub(crate) async fn advance_safe_point(&self, safe_point: u64) -> Result<(), Status> {
         let response = self.call(async |pd, header| {
+            let request = pdpb::UpdateServiceGcSafePointRequest {
+                header,
+                service_id: GC_WORKER.into(),
+                safe_point,
+                ttl: i64::MAX,
+            };
+            let safe_point =
+                safe_point.min(pd.update_service_gc_safe_point(call_context(TIMEOUT), &request).await?.min_safe_point);
             pd.update_gc_safe_point(call_context(TIMEOUT), &pdpb::UpdateGcSafePointRequest { header, safe_point }).await
         });
         response.await.map(drop)

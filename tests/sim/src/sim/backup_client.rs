@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, Progress, RestoreOptions, Unit};
+use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, PointInTime, Progress, RestoreOptions, Unit};
 pub use backup::{Error, Mode, Selection};
 use bytes::Bytes;
 pub use external_storage::sim::{Faults as StorageFaults, reset as reset_storage, set_faults as set_storage_faults};
@@ -43,15 +43,25 @@ pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result
 /// # Errors
 /// Those of [`backup::restore`]. Any part of the backup may then be ingested, even after the call has returned.
 pub async fn restore(location: &str, allows_non_empty: bool) -> Result<(), Error> {
+    restore_with(location, None, allows_non_empty).await
+}
+
+/// Like [`restore`], and rolls the backup forward to `point`.
+pub(super) async fn restore_with(
+    location: &str,
+    point: Option<&PointInTime>,
+    allows_non_empty: bool,
+) -> Result<(), Error> {
     let options = RestoreOptions {
         selection: Selection::default(),
         keyspace_match: KeyspaceMatch::Name,
         allows_non_empty,
+        allows_unlogged: true,
         bytes_per_second: 0,
         concurrency: executor::with_rng(|prng| prng.one_in(2)).then_some(1),
     };
     let (cluster, archive) = connect(location).await?;
-    Box::pin(backup::restore(&cluster, &archive, &options, &Silent)).await.map(drop)
+    Box::pin(backup::restore(&cluster, &archive, point, &options, &Silent)).await.map(drop)
 }
 
 /// Starts a restore, and drops it at a random time, as if its process were killed. It may have finished by then.
@@ -60,14 +70,17 @@ pub(super) async fn interrupt_restore(location: &str, allows_non_empty: bool) {
     drop(executor::timeout(Duration::from_millis(limit_ms), Box::pin(restore(location, allows_non_empty))).await);
 }
 
-async fn connect(location: &str) -> Result<(Cluster, Archive), Error> {
+pub(super) async fn connect(location: &str) -> Result<(Cluster, Archive), Error> {
     let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();
     let cluster = Box::pin(Cluster::connect(&endpoints, None, RETRY_TIMEOUT)).await?;
-    let key = Some(Bytes::from_static(&[7; 16]));
-    Ok((cluster, Archive::open(&format!("/backups/{location}"), key).await?))
+    Ok((cluster, archive(location).await))
 }
 
-struct Silent;
+pub(super) async fn archive(location: &str) -> Archive {
+    Archive::open(&format!("/backups/{location}"), Some(Bytes::from_static(&[7; 16]))).await.expect("a valid place")
+}
+
+pub(super) struct Silent;
 
 impl Progress for Silent {
     fn start(&self, _: &'static str, _: u64, _: Unit) {}

@@ -42,6 +42,22 @@ impl ChangeFeeds {
         }
     }
 
+    /// Counts subscribers, each of which must [`deliver`](Self::deliver) once the run [is ending](Self::is_ending).
+    pub(super) fn add_subscribers(&self, count: usize) {
+        self.started.update(|started| started + count);
+    }
+
+    pub(super) fn is_ending(&self) -> bool {
+        self.is_ending.get()
+    }
+
+    /// Checks all that a subscriber has received.
+    pub(super) fn deliver(&self, range: KeyRange, resolved: u64, changes: Vec<Change>) {
+        let received = Received { range, resolved, changes };
+        self.check_expected(&received, received.range.start[0] == b'r');
+        self.finished.borrow_mut().push(received);
+    }
+
     /// Excuses the changes of keys whose history is destroyed.
     pub(super) fn forget(&self, prefix: &[u8]) {
         self.expected.borrow_mut().retain(|(key, ..)| !key.starts_with(prefix));
@@ -85,7 +101,7 @@ impl ChangeFeeds {
     }
 }
 
-/// Returns the ranges of a run's subscribers.
+/// Returns the ranges of a run's workloads.
 pub(super) fn ranges(history: &History) -> Vec<KeyRange> {
     let has = |feature| history.plan.has(feature);
     let ranges = [
@@ -93,12 +109,12 @@ pub(super) fn ranges(history: &History) -> Vec<KeyRange> {
         (has(Feature::Tables), KeyRange::of_keyspace(b'x', 0)),
         (has(Feature::Raw), KeyRange::of_keyspace(b'r', 0)),
     ];
-    ranges.into_iter().filter_map(|(is_used, range)| (is_used && has(Feature::ChangeFeeds)).then_some(range)).collect()
+    ranges.into_iter().filter_map(|(is_used, range)| is_used.then_some(range)).collect()
 }
 
 /// Returns the task of a subscriber. It occasionally stops reading, or restarts from its resolved timestamp.
 pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) -> impl Future<Output = ()> {
-    history.feeds.started.update(|count| count + 1);
+    history.feeds.add_subscribers(1);
     let (hold, checkpoint, is_raw) = (history.gc_holds.hold(), history.gc_holds.safe_point(), range.start[0] == b'r');
     let sort_bytes = if prng.one_in(3) { 30_000 } else { usize::MAX };
     async move {
@@ -120,13 +136,11 @@ pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) 
                 _ => {}
             }
         }
-        let received = Received { range, resolved: feed.resolved(), changes };
-        history.feeds.check_expected(&received, is_raw);
-        history.feeds.finished.borrow_mut().push(received);
+        history.feeds.deliver(range, feed.resolved(), changes);
     }
 }
 
-async fn connect(history: &History) -> Client {
+pub(super) async fn connect(history: &History) -> Client {
     let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();
     let api = if history.plan.has(Feature::ApiV2) { ApiVersion::V2 } else { ApiVersion::V1 };
     loop {

@@ -88,6 +88,8 @@ features! {
     LostQuorum 10,
     /// Subscribers follow the changes of all workloads that have versions.
     ChangeFeeds 40,
+    /// A log backup runs, and is read at each checkpoint. With `Backups`, some are rolled forward.
+    LogBackup 30,
 }
 
 impl Feature {
@@ -102,7 +104,7 @@ impl Feature {
         match self {
             Feature::Ttl => others.has(Raw),
             Feature::Keyspaces => others.has(ApiV2) && others.has(Tables),
-            Feature::Gc | Feature::ChangeFeeds => others.has(ApiV2) || !others.has(Raw),
+            Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup => others.has(ApiV2) || !others.has(Raw),
             Feature::NodeGc => others.has(Feature::Gc),
             Feature::Imports | Feature::Backups => others.has(Raw) || others.has(Tables),
             Feature::Flashback | Feature::DestroyRange | Feature::Coprocessor | Feature::SharedLocks => {

@@ -123,6 +123,11 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         }
         InjectedBug::FeedIgnoresRawWrites => &[ApiV2, Raw, ChangeFeeds],
         InjectedBug::FeedIgnoresFlashback => &[Tables, Flashback, ChangeFeeds],
+        InjectedBug::LogCheckpointAfterBuffer
+        | InjectedBug::LogRetryRaisesCheckpoint
+        | InjectedBug::LogIgnoresFailedScan
+        | InjectedBug::LogFileNamesCollide => &[Transactions, Tables, Operators, LogBackup],
+        InjectedBug::LogOmitsGaps => &[Tables, Imports, Backups, LogBackup],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],
         InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],

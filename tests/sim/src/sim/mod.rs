@@ -25,6 +25,7 @@ mod invariants;
 mod leader;
 mod light_load_scenarios;
 mod liveness_scenarios;
+mod log_backup;
 mod log_corruption;
 mod many_cores_scenarios;
 pub mod mixed;

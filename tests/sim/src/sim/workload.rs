@@ -19,6 +19,7 @@ use super::change_feeds::ChangeFeeds;
 use super::durability::Disks;
 use super::gc_holds::GcHolds;
 use super::hot_keys::HotKeys;
+use super::log_backup;
 use super::pd_group::PD_ENDPOINTS;
 use super::raw_model::RawModel;
 use super::{Feature, Plan, imports};
@@ -281,6 +282,9 @@ impl Worker {
             return;
         }
         self.put(client, BATCHED_CALLS).await;
+        if history.plan.has(Feature::LogBackup) && self.prng.one_in(2) {
+            return Box::pin(self.roll_forward(client, &location, (start, end), saved)).await;
+        }
         // A restore compares its result with the backup only if the range was empty.
         let deleted = if self.prng.one_in(2) { (start, end) } else { self.range() };
         self.delete_range(client, deleted).await;
@@ -299,6 +303,38 @@ impl Worker {
         // A restore does not report its attempts. Under API V2, a late one has a lower timestamp than any later write.
         let late = if is_done && !is_interrupted && client.codec == KeyCodec::V2 { 0 } else { u32::MAX };
         saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, is_done, late));
+        self.read_keys(client, keys).await;
+    }
+
+    /// Deletes a range that was backed up earlier, and restores the moment before the deletion.
+    async fn roll_forward(
+        &mut self,
+        client: &Client,
+        location: &str,
+        range: (Bytes, Bytes),
+        in_backup: Vec<(Bytes, BTreeSet<Option<Bytes>>)>,
+    ) {
+        let history = self.history.clone();
+        let keys = history.keys.written(range.0.clone()..range.1.clone());
+        let saved: Vec<_> = keys.iter().map(|key| (key.clone(), history.keys.possible(key))).collect();
+        let Ok(to) = client.pd.timestamp().await else { return };
+        if !log_backup::reaches(to).await {
+            return;
+        }
+        self.delete_range(client, range).await;
+        let (hold, restored) = (history.gc_holds.hold(), log_backup::restore(location, to).await);
+        match restored {
+            Ok(true) => base::rare::reached("raw range restored to a moment"),
+            Ok(false) => return,
+            Err(_) => {
+                hold.keep();
+                in_backup
+                    .into_iter()
+                    .for_each(|(key, values)| history.keys.record_restore(key, values, false, u32::MAX));
+            }
+        }
+        let late = if restored.is_ok() { 0 } else { u32::MAX };
+        saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, restored.is_ok(), late));
         self.read_keys(client, keys).await;
     }
 

@@ -71,6 +71,8 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.cdc.interval = Duration::from_millis(pick(prng, [50, 200]));
     shard.cdc.scans = pick(prng, [1, 6]);
     shard.cdc.step_bytes = pick(prng, [500, 256 << 10]);
+    shard.log_backup.scans = shard.cdc.scans;
+    shard.log_backup.memory_bytes = pick(prng, [50_000, 512 << 20]);
 }
 
 /// Draws slices, batches, caches and rate limits.

@@ -14,7 +14,7 @@ use crate::sim::hot_keys::{self, ClientMode};
 use crate::sim::pd_group::PD_ENDPOINTS;
 use crate::sim::txn::TABLES;
 use crate::sim::workload::{History, Worker};
-use crate::sim::{Cluster, Feature, change_feeds, operators};
+use crate::sim::{Cluster, Feature, change_feeds, log_backup, operators};
 
 const RAW_WORKERS: u64 = 2;
 const TXN_WORKERS: u64 = 3;
@@ -36,6 +36,9 @@ impl Cluster {
         }
         if self.plan.has(Feature::Keyspaces) {
             KEYSPACES.into_iter().for_each(|(name, gc)| self.create_keyspace(name, gc));
+        }
+        if self.plan.has(Feature::LogBackup) {
+            self.block_on(RECOVERY_LIMIT, log_backup::start(Duration::from_millis(self.seed % 7 * 300 + 200)));
         }
         if self.plan.merges {
             self.retry_until_some("split the last region", async |client| {
@@ -73,7 +76,10 @@ impl Cluster {
             }
             tasks.extend(txns.delete_range_task(PD_ENDPOINTS, history, stop).map(|task| task.boxed_local()));
         }
-        for range in change_feeds::ranges(history) {
+        if plan.has(Feature::LogBackup) {
+            self.sim.spawn_on(self.client, log_backup::reader(history.clone(), prng.fork()));
+        }
+        for range in change_feeds::ranges(history).into_iter().filter(|_| plan.has(Feature::ChangeFeeds)) {
             self.sim.spawn_on(self.client, change_feeds::subscriber(history.clone(), range, prng.fork()));
         }
         let (history, stop) = (|| history.clone(), || stop.clone());

@@ -8,9 +8,9 @@ use proto::kvrpcpb as kv;
 
 use super::{ROWS, Table, prefix};
 use crate::client::call_context;
-use crate::sim::Feature;
 use crate::sim::backup_client::{self, Mode, Selection};
 use crate::sim::workload::count;
+use crate::sim::{Feature, log_backup};
 
 const DESTROY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a prepared flashback waits for the safe point to reach it.
@@ -118,6 +118,41 @@ impl Table {
             let may_be_absent = values.remove(&None);
             rows.record(key, restored_ts, values, !may_be_absent);
         }
+    }
+
+    /// Backs the table up, changes it, deletes its rows, and restores a random moment in between.
+    pub(super) async fn roll_forward(&self, now: u64) {
+        let (location, start, end) = (format!("table-{now}"), self.key(0), self.key(ROWS));
+        let (keys, mut moments) = (self.keys_in(&start, &end), Vec::new());
+        if backup_client::back_up(&location, Mode::Txn, Selection { keyspace: None, start, end }).await.is_err() {
+            return;
+        }
+        for _ in 0..4 {
+            match self.client.below(5) {
+                0 if self.history.plan.has(Feature::Imports) => Box::pin(self.import()).await,
+                1 if self.history.plan.has(Feature::Flashback) && self.number == 0 => Box::pin(self.flash_back()).await,
+                _ => self.write().await,
+            }
+            moments.push(self.timestamp().await);
+        }
+        let to = moments[self.client.below(4) as usize];
+        self.commit(keys.iter().map(|key| (key.clone(), None)).collect()).await;
+        if !log_backup::reaches(moments[3]).await {
+            return;
+        }
+        let _hold = self.holds().hold();
+        if !self.retry("restore a moment", async || log_backup::restore(&location, to).await).await {
+            return;
+        }
+        base::rare::reached("table restored to a moment");
+        let restored_ts = self.timestamp().await;
+        for key in keys {
+            // A row that was absent then stays as it is, unless the log has deleted it.
+            let values = self.rows.borrow().at(&key, to);
+            let is_certain = !values.contains(&None);
+            self.rows.borrow_mut().record(key, restored_ts, values, is_certain);
+        }
+        drop(self.scan(restored_ts, None).await);
     }
 
     /// Continues in a new, adjacent range, and destroys the old one.

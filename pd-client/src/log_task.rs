@@ -1,0 +1,246 @@
+//! The log backup task in PD's etcd, under the keys that `br` uses. See docs/reference/formats.md.
+//!
+//! Every change names the revision that created its task, so a late one cannot affect the next task. No call is retried.
+
+use std::time::Duration;
+
+use base::TimeStamp;
+use bytes::Bytes;
+use prost::Message as _;
+use proto::backup::{StreamBackupError, StreamBackupTaskInfo};
+use proto::mvccpb::KeyValue;
+use proto::rpc::{Code, Status};
+
+use crate::etcd::{change, delete_prefix, is_unchanged};
+use crate::{Notice, PdClient, PdClientError};
+
+/// The prefix of what the nodes record for the index of a native task.
+const RECORDS: &str = "/basalt/log-backup/";
+/// How long GC stays held back after the last renewal, as while the task is paused.
+const HOLD_SECONDS: i64 = 86_400;
+/// TiKV's default flush interval.
+const USUAL_INTERVAL: Duration = Duration::from_secs(180);
+
+/// The field that Basalt adds to `StreamBackupTaskInfo`.
+#[derive(prost::Message)]
+struct Extension {
+    #[prost(uint64, tag = "1000")]
+    flush_interval_ms: u64,
+}
+
+/// A log backup task. It has no `Debug`, because it holds secrets.
+#[derive(Default)]
+pub struct LogTask {
+    /// Identifies the task.
+    pub revision: i64,
+    /// Its name, storage and keys.
+    pub info: StreamBackupTaskInfo,
+    /// Set for a *native* task: one of `basalt backup log`, whose checkpoint the nodes advance.
+    pub flush_interval: Option<Duration>,
+    /// Ranges of user keys.
+    pub ranges: Vec<(Bytes, Bytes)>,
+    /// Whether it is paused.
+    pub is_paused: bool,
+    /// The global checkpoint, up to which all commits are in the storage.
+    pub checkpoint: u64,
+    /// The highest global checkpoint that the storage records; 0 if none.
+    pub stored_checkpoint: u64,
+    /// The last error of each store that has one.
+    pub errors: Vec<StreamBackupError>,
+}
+
+fn timestamp(value: &[u8]) -> u64 {
+    value.try_into().map_or(0, u64::from_be_bytes)
+}
+
+impl LogTask {
+    /// The prefix of the etcd keys.
+    pub const PREFIX: &str = "/tidb/br-stream/";
+
+    /// Returns the task that the keys under [`PREFIX`](Self::PREFIX) describe, or the oldest of several.
+    pub fn decode(pairs: &[KeyValue]) -> Option<LogTask> {
+        let below = |prefix: Bytes| {
+            pairs.iter().filter_map(move |pair| Some((pair.key.slice_ref(pair.key.strip_prefix(&prefix[..])?), pair)))
+        };
+        let (name, stored) = below(LogTask::default().key("info", "")).min_by_key(|(_, pair)| pair.mod_revision)?;
+        // A malformed task has no storage, which the nodes report.
+        let info = StreamBackupTaskInfo::decode(&stored.value[..]).unwrap_or_default();
+        let task = LogTask {
+            info: StreamBackupTaskInfo { name: String::from_utf8_lossy(&name).into(), ..info },
+            ..Default::default()
+        };
+        let highest = |prefix| below(prefix).map(|(_, pair)| timestamp(&pair.value)).max().unwrap_or(0);
+        let interval_ms = Extension::decode(&stored.value[..]).unwrap_or_default().flush_interval_ms;
+        Some(LogTask {
+            revision: stored.mod_revision,
+            flush_interval: (interval_ms > 0).then(|| Duration::from_millis(interval_ms)),
+            ranges: below(task.key("ranges", "/")).map(|(start, pair)| (start, pair.value.clone())).collect(),
+            is_paused: below(task.key("pause", "")).any(|(rest, _)| rest.is_empty()),
+            checkpoint: highest(task.key("checkpoint", "/central_global")).max(task.info.start_ts),
+            stored_checkpoint: highest(task.key("storage-checkpoint", "/")),
+            errors: below(task.key("last-error", "/"))
+                .flat_map(|(_, pair)| StreamBackupError::decode(&pair.value[..]))
+                .collect(),
+            info: task.info,
+        })
+    }
+
+    /// Returns whether `basalt backup log` has started the task.
+    pub fn is_native(&self) -> bool {
+        self.flush_interval.is_some()
+    }
+
+    /// Returns the age of the latest moment that can be restored.
+    pub fn lag(&self, now_ms: u64) -> Duration {
+        Duration::from_millis(now_ms.saturating_sub(TimeStamp(self.stored_checkpoint.max(self.info.start_ts)).millis()))
+    }
+
+    /// Returns the lag from which the task needs attention.
+    pub fn lag_max(&self) -> Duration {
+        3 * self.flush_interval.unwrap_or(USUAL_INTERVAL) + Duration::from_secs(60)
+    }
+
+    /// Describes the errors that the checkpoint has not passed. A store that is gone cannot remove its own.
+    pub fn failures(&self) -> Vec<String> {
+        let current = self.errors.iter().filter(|error| error.happen_at >= TimeStamp(self.stored_checkpoint).millis());
+        current.map(|error| format!("store {}: {}", error.store_id, error.error_message)).collect()
+    }
+
+    /// Returns what is wrong with the task.
+    pub fn notices(&self, now_ms: u64) -> Vec<Notice> {
+        let (name, lag) = (format!("log backup {:?}", self.info.name), self.lag(now_ms));
+        let describe = |failure| Notice::problem("log-backup-fails", format!("{name} fails on {failure}"));
+        let mut notices: Vec<Notice> = self.failures().into_iter().map(describe).collect();
+        if self.is_paused {
+            notices.push(Notice::warning(
+                "log-backup-paused",
+                format!("{name} is paused, and {} s behind", lag.as_secs()),
+            ));
+        } else if lag > self.lag_max() {
+            notices.push(Notice::problem(
+                "log-backup-lags",
+                format!("{name} is {} s behind, and holds GC back", lag.as_secs()),
+            ));
+        }
+        notices
+    }
+
+    fn key(&self, kind: &str, suffix: &str) -> Bytes {
+        self.path(kind, suffix).into()
+    }
+
+    fn path(&self, kind: &str, suffix: &str) -> String {
+        format!("{}{kind}/{}{suffix}", LogTask::PREFIX, self.info.name)
+    }
+}
+
+impl PdClient {
+    /// Returns the cluster's task.
+    pub async fn log_task(&self) -> Result<Option<LogTask>, PdClientError> {
+        match self.etcd_list(LogTask::PREFIX).await {
+            Err(PdClientError::Call(status)) if status.code == Code::Unimplemented => Ok(None),
+            pairs => Ok(LogTask::decode(&pairs?)),
+        }
+    }
+
+    /// Creates a native task, unless one of its name exists.
+    pub async fn create_log_task(&self, task: &LogTask) -> Result<(), PdClientError> {
+        let extension = Extension { flush_interval_ms: task.flush_interval.unwrap_or_default().as_millis() as u64 };
+        let (key, info) = (task.key("info", ""), [task.info.encode_to_vec(), extension.encode_to_vec()].concat());
+        let range = |(start, end): &(Bytes, Bytes)| {
+            change(&[&task.key("ranges", "/")[..], start].concat().into(), Some(end.clone()))
+        };
+        let changes = task.ranges.iter().map(range).chain([change(&key, Some(info.into())), delete_prefix(RECORDS)]);
+        self.etcd_txn(vec![is_unchanged(&key, 0)], changes.collect()).await.map(drop)
+    }
+
+    /// Removes a task if it still exists.
+    pub async fn remove_log_task(&self, task: &LogTask) -> Result<(), PdClientError> {
+        let keys = ["info", "pause"].map(|kind| change(&task.key(kind, ""), None));
+        let prefixes = ["ranges", "checkpoint", "storage-checkpoint", "last-error"]
+            .map(|kind| delete_prefix(&task.path(kind, "/")));
+        let changes = keys.into_iter().chain(prefixes).chain([delete_prefix(RECORDS)]);
+        self.etcd_txn(vec![is_unchanged(&task.key("info", ""), task.revision)], changes.collect()).await.map(drop)
+    }
+
+    /// Raises the global checkpoint, or with `store` the one which that store has written to the storage.
+    pub async fn raise_log_checkpoint(&self, task: &LogTask, store: Option<u64>, ts: u64) -> Result<(), PdClientError> {
+        let key = match store {
+            Some(store) => task.key("storage-checkpoint", &format!("/{store}")),
+            None => task.key("checkpoint", "/central_global"),
+        };
+        self.update_log_key(task, key, |value| timestamp(value).max(ts).to_be_bytes().into()).await
+    }
+
+    /// Sets or removes the last error of a store.
+    pub async fn set_log_error(
+        &self,
+        task: &LogTask,
+        store_id: u64,
+        message: Option<String>,
+    ) -> Result<(), PdClientError> {
+        let (happen_at, error_code) = (executor::unix_time().millis(), "KV:LogBackup:Other".into());
+        let error = message.map(|error_message| StreamBackupError { happen_at, error_code, error_message, store_id });
+        let change = change(&task.key("last-error", &format!("/{store_id}")), error.as_ref().map(proto::rpc::encode));
+        self.etcd_txn(vec![is_unchanged(&task.key("info", ""), task.revision)], vec![change]).await.map(drop)
+    }
+
+    /// Returns the records of a native task, merged into one message.
+    pub async fn log_records<M: prost::Message + Default>(&self, task: &LogTask) -> Result<M, PdClientError> {
+        let records = self.etcd_list(&format!("{RECORDS}{}/", task.revision)).await?;
+        Ok(proto::rpc::decode(records.into_iter().flat_map(|pair| pair.value).collect())?)
+    }
+
+    /// Changes one record of a native task.
+    pub async fn update_log_record<M: prost::Message + Default>(
+        &self,
+        task: &LogTask,
+        name: &str,
+        update: impl FnOnce(&mut M),
+    ) -> Result<(), PdClientError> {
+        let update = |value: &[u8]| {
+            let mut record = M::decode(value).unwrap_or_default();
+            update(&mut record);
+            record.encode_to_vec()
+        };
+        self.update_log_key(task, format!("{RECORDS}{}/{name}", task.revision).into(), update).await
+    }
+
+    /// Holds GC back at the task's checkpoint, or releases it, also in the keyspaces that have their own safe point.
+    pub async fn hold_gc_for_log(&self, task: &LogTask, has_keyspaces: bool, holds: bool) -> Result<(), PdClientError> {
+        let is_logged = |id: &u32| {
+            let bounds = [b'r', b'x']
+                .map(|mode| u32::from(mode) << 24 | id)
+                .map(|first| [first, first + 1].map(u32::to_be_bytes));
+            bounds.iter().any(|[first, next]| {
+                task.ranges.iter().any(|(start, end)| base::keys::overlaps(first, next, start, end))
+            })
+        };
+        let keyspaces = if has_keyspaces { self.keyspace_safe_points().await? } else { Vec::new() };
+        let (service, ttl) =
+            (format!("backup-stream-{}-{}", task.info.name, task.revision), if holds { HOLD_SECONDS } else { 0 });
+        let mut result = Ok(());
+        for scope in [None].into_iter().chain(keyspaces.into_iter().map(|(id, _)| id).filter(is_logged).map(Some)) {
+            match self.set_service_safe_point(scope, &service, task.checkpoint, ttl).await {
+                Ok(lowest) if holds && lowest > task.checkpoint => {
+                    result = Err(Status::unknown("the GC safe point has passed the log's checkpoint").into())
+                }
+                outcome => result = result.and(outcome.map(drop)),
+            }
+        }
+        result
+    }
+
+    async fn update_log_key(
+        &self,
+        task: &LogTask,
+        key: Bytes,
+        update: impl FnOnce(&[u8]) -> Vec<u8>,
+    ) -> Result<(), PdClientError> {
+        let current = self.etcd_get(&key).await?.unwrap_or_default();
+        let conditions =
+            vec![is_unchanged(&task.key("info", ""), task.revision), is_unchanged(&key, current.mod_revision)];
+        let is_updated = self.etcd_txn(conditions, vec![change(&key, Some(update(&current.value).into()))]).await?;
+        if is_updated { Ok(()) } else { Err(Status::unavailable("the log backup task has changed").into()) }
+    }
+}

@@ -1,0 +1,65 @@
+//! Conditions that only a node knows. It keeps them in PD's etcd for `basalt ctl health` and the console.
+
+use std::time::Duration;
+
+use proto::mvccpb::KeyValue;
+use serde::{Deserialize, Serialize};
+
+use crate::etcd::change;
+use crate::{LogTask, PdClient, PdClientError};
+
+const PREFIX: &str = "/basalt/notices/";
+
+/// Something that an administrator should know.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Notice {
+    /// A stable name for scripts.
+    pub kind: String,
+    /// Whether it makes the cluster unhealthy.
+    pub is_problem: bool,
+    /// The text.
+    pub message: String,
+}
+
+/// The notices of one store.
+#[derive(Serialize, Deserialize)]
+struct Posting {
+    time_ms: u64,
+    notices: Vec<Notice>,
+}
+
+impl Notice {
+    /// The prefixes of the keys that [`collect`](Self::collect) needs.
+    pub const PREFIXES: [&str; 2] = [PREFIX, LogTask::PREFIX];
+    /// How long a store's notices count unless it posts them again.
+    pub const LIFETIME: Duration = Duration::from_secs(120);
+
+    /// Creates a notice that leaves the cluster healthy.
+    pub fn warning(kind: &str, message: String) -> Notice {
+        Notice { kind: kind.into(), is_problem: false, message }
+    }
+
+    pub(crate) fn problem(kind: &str, message: String) -> Notice {
+        Notice { is_problem: true, ..Notice::warning(kind, message) }
+    }
+
+    /// Returns the current notices of the stores and of the log backup.
+    pub fn collect(pairs: &[KeyValue], now_ms: u64) -> Vec<Notice> {
+        let stored = pairs.iter().filter(|pair| pair.key.starts_with(PREFIX.as_bytes()));
+        let postings = stored.flat_map(|pair| serde_json::from_slice::<Posting>(&pair.value));
+        let current =
+            postings.filter(|posting| Duration::from_millis(now_ms.abs_diff(posting.time_ms)) < Notice::LIFETIME);
+        let of_task = LogTask::decode(pairs).map(|task| task.notices(now_ms));
+        of_task.into_iter().chain(current.map(|posting| posting.notices)).flatten().collect()
+    }
+}
+
+impl PdClient {
+    /// Replaces the notices of a store. The call is not retried.
+    pub async fn post_notices(&self, store: u64, notices: &[Notice]) -> Result<(), PdClientError> {
+        let posting = Posting { time_ms: executor::unix_time().millis(), notices: notices.into() };
+        let value =
+            (!notices.is_empty()).then(|| serde_json::to_vec(&posting).expect("plain data is valid JSON").into());
+        self.etcd_txn(Vec::new(), vec![change(&format!("{PREFIX}{store}").into(), value)]).await.map(drop)
+    }
+}

@@ -1,0 +1,53 @@
+//! What a subscription needs of its receiver, which is a stream of `ChangeData` or the log backup.
+
+use std::sync::Arc;
+
+use base::RegionId;
+use bytes::Bytes;
+use mvcc::txn::TimeStamp;
+use proto::cdcpb::event::Entries;
+
+use super::CdcLimits;
+use super::error::FeedError;
+use super::quota::Account;
+use crate::types::semaphore::Semaphore;
+
+/// The receiver of one subscription. No call waits.
+pub(crate) trait Consumer: Send + Sync {
+    fn region(&self) -> RegionId;
+
+    fn budget(&self) -> &Budget;
+
+    /// Checks that it still wants changes.
+    fn check(&self) -> Result<(), FeedError>;
+
+    /// Returns whether a scan may go on.
+    fn has_room(&self) -> bool;
+
+    /// Encodes rows, on the blocking pool.
+    fn encode(&self, rows: Entries) -> Bytes;
+
+    fn send_rows(self: Arc<Self>, encoded: Bytes) -> Result<(), FeedError>;
+
+    /// Declares that all commits up to `ts` have been sent.
+    fn send_resolved(self: Arc<Self>, ts: TimeStamp) -> Result<(), FeedError>;
+
+    /// The last call.
+    fn end(self: Arc<Self>, error: FeedError);
+}
+
+/// The limits that the subscriptions of one receiver share.
+pub(crate) struct Budget {
+    /// The account for changes. Locks have their own, so that they cannot keep all rows from passing.
+    pub(crate) quota: Arc<Account>,
+    pub(super) lock_quota: Arc<Account>,
+    /// Limits the receiver's places in the node's queue of scans.
+    pub(super) scans: Arc<Semaphore>,
+}
+
+impl Budget {
+    pub(crate) fn new(limits: &CdcLimits) -> Budget {
+        let [quota, lock_quota] = [(); 2].map(|()| limits.memory.open_account());
+        Budget { quota, lock_quota, scans: Semaphore::new(limits.config.scans) }
+    }
+}

@@ -1,0 +1,185 @@
+//! Writes the changes of a log backup through Raft. Repeating a call is harmless.
+//!
+//! With `Apply`, `br` names parts that the leader reads from the storage. `basalt restore` sends rows with `WriteRows`.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use backup_log::{Entries, Keys, PART_BYTES_MAX, WriteRowsRequest, stored_pairs, unpack};
+use bytes::Bytes;
+use executor::Class;
+use external_storage::Storage;
+use mvcc::txn::{WriteRecord, key};
+use mvcc::{Cf, Modify, ReadError};
+use proto::backup::DataFileInfo;
+use proto::import_sstpb::{self as pb, KvMeta, RewriteRule};
+use proto::kvrpcpb::Context;
+use proto::rpc::{self, Status};
+use shard::import::{leader_read, write_versions};
+use shard::staging::StagingError;
+use shard::{ApiMode, RegionError};
+
+use super::Importer;
+use super::download::RUNNING_PER_CORE;
+use crate::types::errors::region_error;
+
+/// The method of `basalt.Restore`.
+pub(super) const WRITE_ROWS: &str = "WriteRows";
+/// The bytes of a part that are read for one write.
+const STEP_BYTES: usize = 1 << 20;
+/// The bit of `txn_source` for imported rows, which change feeds leave out.
+const IMPORTED: u64 = 1 << 16;
+
+#[derive(derive_more::From, derive_more::Display)]
+enum ApplyError {
+    Region(RegionError),
+    Storage(external_storage::Error),
+    File(backup_log::Error),
+    Entry(ReadError),
+    Queue(StagingError),
+    Invalid(&'static str),
+}
+
+/// Failures are part of the response, as `br` expects.
+pub(super) async fn serve(importer: &Importer, request: pb::ApplyRequest) -> pb::ApplyResponse {
+    let mut file = String::new();
+    let Err(error) = apply(importer, request, &mut file).await else { return pb::ApplyResponse::default() };
+    let message = format!("cannot apply the log{file}: {error}");
+    let store_error = match error {
+        ApplyError::Region(error) => Some(retryable(error)),
+        _ => {
+            tracing::warn!(error = ?message, "a point-in-time restore has failed");
+            None
+        }
+    };
+    pb::ApplyResponse { error: Some(pb::Error { message, store_error }), range: None }
+}
+
+fn retryable(error: RegionError) -> proto::errorpb::Error {
+    region_error(if error.is_undetermined() { RegionError::StaleCommand } else { error })
+}
+
+/// Names the current `file` for an error message.
+async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut String) -> Result<(), ApplyError> {
+    if request.metas.is_empty() {
+        (request.metas, request.rewrite_rules) =
+            (request.meta.into_iter().collect(), vec![request.rewrite_rule.unwrap_or_default()]);
+    }
+    if request.metas.len() != request.rewrite_rules.len() {
+        return Err("the request must have files, and one rewrite rule for each".into());
+    }
+    let (context, downloads) = (request.context.unwrap_or_default(), &importer.host.node.resources.downloads);
+    let keys = Arc::new(Keys::load(request.cipher_info.unwrap_or_default(), &request.master_keys).await?);
+    let storage = Storage::open(&request.storage_backend.unwrap_or_default()).await?;
+    let _turn = downloads.wait_for_turn(RUNNING_PER_CORE * executor::cores()).await?;
+    Box::pin(leader_read(&importer.host, context.clone())).await?;
+    for (meta, rule) in request.metas.into_iter().zip(request.rewrite_rules) {
+        *file = format!(" file {}", meta.name);
+        let cf = Cf::from_name(&meta.cf).filter(|cf| matches!(cf, Cf::Default | Cf::Write));
+        let cf = cf.ok_or("the column family must be default or write")?;
+        let entries = fetch(&storage, &meta, keys.clone()).await?;
+        if let Some(limiter) = downloads.limiter() {
+            executor::sleep(limiter.take(executor::now(), meta.range_length)).await;
+        }
+        write_part(importer, &context, Box::new(Part { entries, cf, meta, rule })).await?;
+    }
+    Ok(())
+}
+
+async fn fetch(storage: &Storage, meta: &KvMeta, keys: Arc<Keys>) -> Result<Entries, ApplyError> {
+    let stored = match meta.range_length {
+        0 => storage.get(&meta.name, PART_BYTES_MAX as usize).await?,
+        1..=PART_BYTES_MAX => storage.get_range(&meta.name, meta.range_offset, meta.range_length).await?,
+        _ => return Err("the part has more than 1 GiB".into()),
+    };
+    let KvMeta { sha256, compression_type, file_encryption_info, .. } = meta.clone();
+    let info = DataFileInfo { sha256, compression_type, file_encryption_info, ..Default::default() };
+    Ok(Entries(executor::blocking(Class::Background, move || unpack(stored, &keys, &info)).await?))
+}
+
+async fn write_part(importer: &Importer, context: &Context, mut part: Box<Part>) -> Result<(), ApplyError> {
+    while !part.entries.0.is_empty() {
+        let changes;
+        (changes, part) =
+            executor::blocking(Class::Background, move || part.step().map(|changes| (changes, part))).await?;
+        if !changes.is_empty() {
+            Box::pin(write_versions(&importer.host, context.clone(), changes)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The rest of a part, and what the request selects of it.
+struct Part {
+    entries: Entries,
+    cf: Cf,
+    meta: KvMeta,
+    rule: RewriteRule,
+}
+
+impl Part {
+    fn step(&mut self) -> Result<Vec<Modify>, ApplyError> {
+        let (rest, mut changes) = (self.entries.0.len().saturating_sub(STEP_BYTES), Vec::new());
+        while self.entries.0.len() > rest
+            && let Some((key, value)) = self.entries.next().transpose()?
+        {
+            changes.extend(self.convert(&key, value)?);
+        }
+        Ok(changes)
+    }
+
+    fn convert(&self, old_key: &[u8], mut value: Bytes) -> Result<Option<Modify>, ApplyError> {
+        let (cf, meta) = (self.cf, &self.meta);
+        let suffix = old_key
+            .strip_prefix(&self.rule.old_key_prefix[..])
+            .ok_or("a key lacks the old prefix of the rewrite rule")?;
+        let key = Bytes::from([&self.rule.new_key_prefix[..], suffix].concat());
+        let (encoded, ts) = key::split(&key)?;
+        key::decode(encoded)?;
+        if !(meta.start_ts..=meta.restore_ts).contains(&ts.0)
+            || !base::keys::contains(&meta.start_key, &meta.end_key, &key)
+        {
+            return Ok(None);
+        }
+        if meta.is_delete || value.is_empty() {
+            return Ok(meta.is_delete.then_some(Modify::Delete { cf, key }));
+        }
+        if cf == Cf::Write {
+            let record = WriteRecord::decode(&value)?;
+            if record.has_inline_value() {
+                return Err("a write record is not in TiKV's format".into());
+            } else if !record.kind.is_data() {
+                return Ok(None);
+            }
+            // A GC fence would hide the version if the one that it names is not restored.
+            let txn_source = record.txn_source | IMPORTED;
+            value = WriteRecord { txn_source, ..WriteRecord::new(record.kind, record.start_ts, record.short_value) }
+                .encode();
+        }
+        Ok(Some(Modify::Put { cf, key, value }))
+    }
+}
+
+pub(super) async fn write_rows(importer: Rc<Importer>, request: Bytes) -> Result<Bytes, Status> {
+    let api = importer.host.node.api;
+    let convert = move || {
+        let WriteRowsRequest { context, rows } = rpc::decode(request)?;
+        if api == ApiMode::V1Ttl
+            || rows.is_empty()
+            || rows.iter().any(|row| !(1..=row.commit_ts).contains(&row.start_ts))
+        {
+            return Err(Status::invalid_argument(
+                "the request must have committed rows, for a store whose keys have versions",
+            ));
+        }
+        let pairs = rows.into_iter().flat_map(|mut row| {
+            row.txn_source = IMPORTED;
+            stored_pairs(api == ApiMode::V2, &row)
+        });
+        Ok((context.unwrap_or_default(), pairs.map(|(cf, key, value)| Modify::Put { cf, key, value }).collect()))
+    };
+    let (context, changes) = executor::blocking(Class::Background, convert).await?;
+    importer.check_cluster(&context)?;
+    let error = Box::pin(write_versions(&importer.host, context, changes)).await.err().map(retryable);
+    Ok(rpc::encode(&pb::IngestResponse { error }))
+}

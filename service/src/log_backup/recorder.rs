@@ -1,0 +1,266 @@
+//! The buffer of a node's log backup, and how far it is complete for each key.
+//!
+//! A full buffer ends subscriptions instead of delaying writes. Later ones read what is missing from the engine.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use backup_log::Checkpoints;
+use base::{CoreId, RegionId, keys};
+use bytes::Bytes;
+use cdc::Selection;
+use mvcc::txn::TimeStamp;
+use prost::Message as _;
+use proto::cdcpb::event::{Entries, Row};
+use proto::metapb::Region;
+use shard::{ApiMode, CdcConfig, Control, CoreHost, LogBackupConfig, ShardConfig};
+
+use crate::cdc::CdcLimits;
+use crate::cdc::consumer::{Budget, Consumer};
+use crate::cdc::error::FeedError;
+use crate::cdc::quota::Charge;
+use crate::cdc::subscription::Registration;
+
+/// The part of the memory from which a flush is due.
+const FLUSH_DIVISOR: u64 = 16;
+/// The part of the memory from which scans pause. Changes may take half.
+const SCAN_DIVISOR: u64 = 4;
+
+/// Collects the rows of one run of a task. Its owner must store every chunk that it takes, or stop it.
+pub struct Recorder {
+    pub(super) ranges: Vec<Selection>,
+    pub(super) limits: Arc<CdcLimits>,
+    budget: Budget,
+    memory_bytes: u64,
+    is_stopped: AtomicBool,
+    /// The size of all chunks that exist.
+    unstored: Arc<AtomicU64>,
+    chunks: Mutex<Vec<Chunk>>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    global_checkpoint: u64,
+    /// How far the subscriptions that have ended got.
+    ended: Checkpoints,
+    active: BTreeMap<u64, Arc<Recording>>,
+    next_id: u64,
+    /// The last failure of a subscription, and its resolved timestamp.
+    failure: Option<(String, u64)>,
+}
+
+/// Some rows of a region. It counts against the memory until it is dropped.
+pub struct Chunk {
+    region: RegionId,
+    encoded: Bytes,
+    unstored: Arc<AtomicU64>,
+    _charge: Charge,
+}
+
+/// How far the chunks so far are complete.
+#[derive(Default)]
+pub struct Progress {
+    /// By encoded key.
+    pub checkpoints: Checkpoints,
+    /// The version and the checkpoint of each subscribed region.
+    pub regions: BTreeMap<u64, (u64, u64)>,
+}
+
+/// One subscription.
+struct Recording {
+    id: u64,
+    recorder: Arc<Recorder>,
+    region: Arc<Region>,
+    selection: Selection,
+    resolved: AtomicU64,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns the part of `range` in `[start, end)`, if any.
+fn clamp(range: &Selection, start: &Bytes, end: &Bytes) -> Option<Selection> {
+    let (start, end) =
+        (start.max(&range.start).clone(), if keys::ends_before(end, &range.end) { end } else { &range.end }.clone());
+    keys::contains(&start, &end, &start).then_some(Selection { start, end, ..*range })
+}
+
+impl Recorder {
+    /// Has all cores record the commits in encoded `ranges` after `checkpoint`.
+    pub fn start(host: &CoreHost, config: &ShardConfig, ranges: &[(Bytes, Bytes)], checkpoint: u64) -> Arc<Recorder> {
+        let kinds: &[_] = if host.node.api == ApiMode::V2 { &[("", "r"), ("r", "s"), ("s", "")] } else { &[("", "")] };
+        let parts = kinds.iter().flat_map(|&(start, end)| {
+            let kind = Selection {
+                start: start.into(),
+                end: end.into(),
+                is_raw: start == "r",
+                is_log: true,
+                filters_loop: false,
+            };
+            ranges.iter().filter_map(move |(start, end)| clamp(&kind, start, end))
+        });
+        let LogBackupConfig { scans, scan_bytes_per_second, memory_bytes, .. } = config.log_backup;
+        let limits = CdcLimits::new(CdcConfig { scans, scan_bytes_per_second, memory_bytes, ..config.cdc });
+        let (ranges, budget, (is_stopped, unstored, chunks, state)) =
+            (parts.collect(), Budget::new(&limits), Default::default());
+        let recorder = Arc::new(Recorder { ranges, limits, budget, memory_bytes, is_stopped, unstored, chunks, state });
+        recorder.set_global_checkpoint(checkpoint);
+        (0..host.node.mailboxes.len())
+            .for_each(|core| host.control(CoreId(core as u16), Control::Subscribe(Box::new(recorder.clone()))));
+        recorder
+    }
+
+    /// Ends all subscriptions.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, SeqCst);
+        lock(&self.state).active.clear();
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.is_stopped.load(SeqCst)
+    }
+
+    /// Lets new subscriptions start at `ts`.
+    pub fn set_global_checkpoint(&self, ts: u64) {
+        let state = &mut *lock(&self.state);
+        if std::mem::replace(&mut state.global_checkpoint, ts) != ts {
+            state.ended.raise(&Bytes::new(), &Bytes::new(), ts);
+        }
+    }
+
+    /// Returns the checkpoints that hold once the result of a *later* [`take`](Self::take) is stored. Visits all regions.
+    pub fn progress(&self) -> Progress {
+        let state = lock(&self.state);
+        let (mut checkpoints, active) = (state.ended.clone(), state.active.values().cloned().collect::<Vec<_>>());
+        drop(state);
+        active
+            .iter()
+            .for_each(|one| checkpoints.raise(&one.selection.start, &one.selection.end, one.resolved.load(SeqCst)));
+        let describe = |region: &Region| {
+            let parts = self.ranges.iter().filter_map(|range| clamp(range, &region.start_key, &region.end_key));
+            let checkpoint = parts.map(|part| checkpoints.min(&part.start, &part.end)).min();
+            (region.id, (region.region_epoch.unwrap_or_default().version, checkpoint.unwrap_or(0)))
+        };
+        Progress { regions: active.iter().map(|one| describe(&one.region)).collect(), checkpoints }
+    }
+
+    /// Takes the buffered rows.
+    pub fn take(&self) -> Vec<Chunk> {
+        std::mem::take(&mut lock(&self.chunks))
+    }
+
+    /// Returns the size of the chunks that are buffered, or taken and not dropped.
+    pub fn unstored_bytes(&self) -> u64 {
+        self.unstored.load(SeqCst)
+    }
+
+    /// Returns whether the next flush should not wait for its interval.
+    pub fn is_flush_due(&self) -> bool {
+        self.unstored_bytes() >= self.memory_bytes / FLUSH_DIVISOR
+    }
+
+    /// Returns the start and the resolved timestamp of each transactional subscription that is behind `ts`.
+    pub fn behind(&self, ts: u64) -> Vec<(Bytes, u64)> {
+        let state = lock(&self.state);
+        let lagging = state.active.values().filter(|one| !one.selection.is_raw && one.resolved.load(SeqCst) < ts);
+        lagging.map(|one| (one.selection.start.clone(), one.resolved.load(SeqCst))).collect()
+    }
+
+    /// Describes a failed subscription that the global checkpoint has not passed.
+    pub fn failure(&self) -> Option<String> {
+        let state = lock(&self.state);
+        state.failure.clone().filter(|(_, resolved)| *resolved >= state.global_checkpoint).map(|(message, _)| message)
+    }
+
+    pub(super) fn register(self: &Arc<Self>, region: Arc<Region>, range: &Selection) -> Box<Registration> {
+        let selection = clamp(range, &region.start_key, &region.end_key).expect("the region overlaps the range");
+        let (state, epoch) = (&mut *lock(&self.state), region.region_epoch);
+        let (id, checkpoint) = (state.next_id, state.ended.min(&selection.start, &selection.end));
+        let subscriber = Arc::new(Recording {
+            id,
+            recorder: self.clone(),
+            region,
+            selection: selection.clone(),
+            resolved: checkpoint.into(),
+        });
+        state.next_id += 1;
+        state.active.insert(id, subscriber.clone());
+        Box::new(Registration { subscriber, epoch, selection, checkpoint: TimeStamp(checkpoint) })
+    }
+}
+
+impl Chunk {
+    /// Returns the region's id.
+    pub fn region(&self) -> u64 {
+        self.region.0
+    }
+
+    /// Returns the memory that it takes.
+    pub fn bytes(&self) -> usize {
+        size_of::<Chunk>() + self.encoded.len()
+    }
+
+    /// Decodes the rows.
+    pub fn rows(&self) -> Vec<Row> {
+        Entries::decode(self.encoded.clone()).expect("this process has encoded them").entries
+    }
+}
+
+impl Drop for Chunk {
+    fn drop(&mut self) {
+        self.unstored.fetch_sub(self.bytes() as u64, SeqCst);
+    }
+}
+
+impl Consumer for Recording {
+    fn region(&self) -> RegionId {
+        RegionId(self.region.id)
+    }
+
+    fn budget(&self) -> &Budget {
+        &self.recorder.budget
+    }
+
+    fn check(&self) -> Result<(), FeedError> {
+        if self.recorder.is_stopped() { Err(FeedError::Cancelled) } else { Ok(()) }
+    }
+
+    fn has_room(&self) -> bool {
+        self.recorder.unstored_bytes() < self.recorder.memory_bytes / SCAN_DIVISOR
+    }
+
+    fn encode(&self, rows: Entries) -> Bytes {
+        proto::rpc::encode(&rows)
+    }
+
+    fn send_rows(self: Arc<Self>, encoded: Bytes) -> Result<(), FeedError> {
+        let _charge = self.recorder.budget.quota.charge(size_of::<Chunk>() + encoded.len())?;
+        let chunk = Chunk { region: self.region(), encoded, unstored: self.recorder.unstored.clone(), _charge };
+        chunk.unstored.fetch_add(chunk.bytes() as u64, SeqCst);
+        lock(&self.recorder.chunks).push(chunk);
+        Ok(())
+    }
+
+    fn send_resolved(self: Arc<Self>, ts: TimeStamp) -> Result<(), FeedError> {
+        self.resolved.store(ts.0, SeqCst);
+        Ok(())
+    }
+
+    fn end(self: Arc<Self>, error: FeedError) {
+        let (mut state, resolved) = (lock(&self.recorder.state), self.resolved.load(SeqCst));
+        state.active.remove(&self.id);
+        state.ended.raise(&self.selection.start, &self.selection.end, resolved);
+        let cause = match error {
+            FeedError::Read(error) => error.to_string(),
+            FeedError::Refused(reason) => reason,
+            FeedError::Congested if self.has_room() => "its locks or changes exceed basalt.log-backup-memory".into(),
+            FeedError::Congested => return base::rare::reached("the buffer of a log backup is full"),
+            _ => return,
+        };
+        state.failure = Some((format!("region {}: {cause}", self.region.id), resolved));
+    }
+}

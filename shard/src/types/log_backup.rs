@@ -1,0 +1,75 @@
+//! The settings of log backup, and whether the changes that bypass it are recorded.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+/// Node-wide settings for log backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
+pub struct LogBackupConfig {
+    /// Whether the node runs tasks (`log-backup.enable`).
+    #[default(true)]
+    pub is_enabled: bool,
+    /// The flush interval of `br`'s tasks (`log-backup.max-flush-interval`).
+    #[default(Duration::from_secs(180))]
+    pub flush_interval: Duration,
+    /// Incremental scans that run at a time (`log-backup.initial-scan-concurrency`).
+    #[default(6)]
+    pub scans: usize,
+    /// Rate limit for the rows of all scans (`log-backup.initial-scan-rate-limit`); 0 is unlimited.
+    #[default(60 << 20)]
+    pub scan_bytes_per_second: u64,
+    /// Memory for locks and for the changes that are not in the storage (`basalt.log-backup-memory`).
+    #[default(512 << 20)]
+    pub memory_bytes: u64,
+}
+
+/// Whether imports and range deletions must be recorded as gaps of a log backup.
+#[derive(Default)]
+pub struct GapSwitch(Mutex<Operations>);
+
+#[derive(Default)]
+struct Operations {
+    needs_records: bool,
+    started: u64,
+    running: BTreeSet<u64>,
+}
+
+/// An import or range deletion that is running.
+pub(crate) struct Operation<'a> {
+    switch: &'a GapSwitch,
+    number: u64,
+    pub(crate) needs_record: bool,
+}
+
+impl GapSwitch {
+    /// Applies to the operations that start from now on.
+    pub fn set(&self, is_on: bool) {
+        self.operations().needs_records = is_on;
+    }
+
+    /// Waits for the operations that are running now, which a new task has not recorded.
+    pub async fn wait_for_running(&self) {
+        let last = self.operations().started;
+        while self.operations().running.first().is_some_and(|first| *first <= last) {
+            executor::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    pub(crate) fn start(&self) -> Operation<'_> {
+        let operations = &mut *self.operations();
+        operations.started += 1;
+        operations.running.insert(operations.started);
+        Operation { switch: self, number: operations.started, needs_record: operations.needs_records }
+    }
+
+    fn operations(&self) -> MutexGuard<'_, Operations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Operation<'_> {
+    fn drop(&mut self) {
+        self.switch.operations().running.remove(&self.number);
+    }
+}
