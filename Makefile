@@ -100,7 +100,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim soak bitflips faults fuzz tidb-suite tidb-workloads backup-test dist-test audit
+.PHONY: sim soak bitflips faults fuzz tidb-suite tidb-workloads backup-test changes-test dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -136,6 +136,10 @@ tidb-workloads:
 ## Backup and restore with br and with Basalt's commands, in a directory and in S3, under faults. Needs Go, and conda for S3.
 backup-test:
 	scripts/tidb.sh backup $(TIDB_FLAGS)
+
+## TPC-C under faults, through TiCDC and through log backups in S3. Needs Go and conda.
+changes-test:
+	scripts/tidb.sh backup br_log_tpcc commands_log_tpcc ticdc_tpcc $(TIDB_FLAGS)
 
 ## Run a cluster from each product of `make dist`, with the checkout and the build directories hidden. Needs root.
 dist-test:
@@ -197,6 +201,7 @@ core-holds: build
 
 ## One node at size. WHAT=data loads NUMBER (3) GB and updates them for MINUTES (0). WHAT=connections opens NUMBER
 ## (10000). WHAT=disk writes for MINUTES (3) to three disks of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
+## For feeds and log backups: WHAT=changes, WHAT=idle-feeds on NUMBER (10000) regions, WHAT=catch-up on NUMBER (1) tables.
 size-bench: build
 	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt PYTHONPATH=tests/python \
 		"$$(python_environment tests/python/requirements.txt)/bin/python" -B -m size_bench $(WHAT) $(if $(MINUTES),$(or $(NUMBER),$(error MINUTES needs NUMBER)),$(NUMBER)) $(MINUTES)

@@ -26,6 +26,8 @@ seaweedfs_version=4.18
 
 export BASALT_TIDB=$BASALT_CACHE/tidb-$version
 export BASALT_GO_TPC=$BASALT_CACHE/go-tpc-$tpc_version/go-tpc
+BASALT_TICDC=$BASALT_CACHE/ticdc-$(awk '$2 == "github.com/pingcap/tiflow" { print $3 }' tests/ticdc/go.mod)/cdc
+export BASALT_TICDC
 
 # build_once FILE NAME COMMAND...: unless FILE exists, runs the command, which fills the directory in its last
 # argument, and renames that to FILE's directory. Concurrent runs wait for each other.
@@ -42,6 +44,12 @@ build_once() (
 build_tidb() {
   GOGC=600 go -C tests/tidb build -tags codes -gcflags=all=-dwarf=false \
     -ldflags "-s -w -X $module/pkg/parser/mysql.TiDBReleaseVersion=$release" -o "$1/" tool
+}
+
+# Stores choose features by the version. TiCDC needs packages that the tag `codes` removes.
+build_ticdc() {
+  GOGC=600 go -C tests/ticdc build -gcflags=all=-dwarf=false \
+    -ldflags "-s -w -X github.com/pingcap/tiflow/pkg/version.ReleaseVersion=$release" -o "$1/" tool
 }
 
 build_tpc() {
@@ -83,6 +91,10 @@ case $command in
     ;;
 esac
 
+if [[ " $* " == *" ticdc_tpcc "* ]]; then
+  build_once "$BASALT_TICDC" "TiCDC $release" build_ticdc
+fi
+
 if [ "$command" = backup ] && conda_install seaweedfs "$seaweedfs_version"; then
   export BASALT_WEED=$BASALT_CACHE/seaweedfs-$seaweedfs_version/bin/weed
 fi
@@ -93,7 +105,7 @@ case $command in
   test)
     (run differential "$@")
     (run workloads features "$@")
-    (run backup quick "$@")
+    (run backup quick br_log "$@")
     run suite --quick "$@"
     ;;
   *) run "$command" "$@" ;;

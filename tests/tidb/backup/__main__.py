@@ -10,7 +10,7 @@ from functools import partial
 from harness import cli
 from harness.process import Failure
 
-from . import failures, scenarios
+from . import changes, failures, scenarios
 from .methods import Br, Commands
 from .site import Site, Skipped
 
@@ -27,12 +27,15 @@ SCENARIOS = {
     # Last, because its data would slow the backups of all keys down.
     "br_tpcc": scenarios.br_tpcc,
 }
+SNAPSHOTS = [name for name in SCENARIOS if name != "quick"]
+CHANGES = (changes.br_log, changes.br_log_tpcc, changes.commands_log_tpcc, changes.ticdc_tpcc)
+SCENARIOS.update({scenario.__name__: scenario for scenario in CHANGES})
 
 
 def parse_options() -> argparse.Namespace:
     parser = cli.parser("backup", __doc__)
     add = parser.add_argument
-    add("scenarios", nargs="*", help=f"any of {', '.join(SCENARIOS)}; all but quick by default")
+    add("scenarios", nargs="*", help=f"any of {', '.join(SCENARIOS)}; by default, those of snapshots")
     add("--accounts", type=int, default=4000, help="accounts of the bank, of 1 KiB each")
     add("--warehouses", type=int, default=1, help="size of TPC-C")
     add("--seed", type=int, default=1, help="seed of the transfers")
@@ -47,9 +50,9 @@ def main() -> None:
     if options.unistore:
         print("backup: SKIPPED: unistore has no backup service")
         return
-    names, layout = options.scenarios or [name for name in SCENARIOS if name != "quick"], cli.layout(options)
+    names, layout = options.scenarios or SNAPSHOTS, cli.layout(options)
     # A scenario that fails may leave servers down, so it ends the run.
-    with Site(replace(layout, nodes=1, pds=1) if names == ["quick"] else layout, options) as site:
+    with Site(replace(layout, nodes=1, pds=1) if names[0] == "quick" else layout, options) as site:
         for name in names:
             started, outcome = time.monotonic(), "ok"
             try:

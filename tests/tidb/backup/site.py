@@ -29,6 +29,9 @@ class Site(ExitStack):
         super().__init__()
         self.layout, self.options = layout, options
         self.directory = Path(tempfile.mkdtemp(prefix="basalt-backup-"))
+        if not layout.node_config:
+            (self.directory / "node.toml").write_text('log-backup.max-flush-interval = "5s"\n')
+            self.layout = replace(layout, node_config=self.directory / "node.toml")
         self._numbers = itertools.count(1)
         self.push(self._remove_directory)
 

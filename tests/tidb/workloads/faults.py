@@ -1,8 +1,9 @@
-"""Splits regions, merges them, and kills servers while a load runs."""
+"""Splits regions, merges them, migrates them between cores, and kills servers while a load runs."""
 
 from __future__ import annotations
 
 import random
+import re
 import time
 import urllib.error
 from contextlib import suppress
@@ -27,7 +28,8 @@ class Faults:
         ids = [region[0] for table in tables(session) for region in session.rows(f"show table `{table}` regions")]
         regions = [region for region in self._all_regions() if str(region["id"]) in ids]
         self._first_key = min((region["start_key"] for region in regions), default="")
-        self._splits = self._merges = self._kills = 0
+        self._splits = self._merges = self._kills = self._migrations = 0
+        self._seen_migrations = self._finished_migrations()
 
     def inject_during(self, load: Process, seconds: float) -> None:
         """Returns when the load ends, or after `seconds`. Fails unless each kind of fault has happened."""
@@ -45,12 +47,13 @@ class Faults:
                 self._splits += len(current - known)
                 self._merges += len(known - current)
                 known = current
+                self._migrate()
             turn += 1
             self._cluster.check()
-        summary = f"{self._splits} splits, {self._merges} merges, {self._kills} kills"
+        summary = f"{self._splits} splits, {self._merges} merges, {self._migrations} migrations, {self._kills} kills"
         print(f"faults: {summary}")
         load.check_not_failed()
-        if not (self._splits and self._merges and self._kills):
+        if not (self._splits and self._merges and self._kills and (self._migrations or self._cluster.layout.cores < 2)):
             raise Failure(f"the load met only {summary}: raise --seconds")
 
     def _all_regions(self) -> list[dict[str, Any]]:
@@ -74,6 +77,19 @@ class Faults:
             source, target = self._random.choice(list(zip(regions, regions[1:])))
             operator = {"name": "merge-region", "source_region_id": source["id"], "target_region_id": target["id"]}
             self._cluster.pd("operators", operator)
+
+    def _migrate(self) -> None:
+        """Moves a leader to a random core, which may be its own."""
+        if (cores := self._cluster.layout.cores) > 1:
+            region = self._random.choice(self._regions())
+            peer = {"region_id": region["id"], "store_id": region.get("leader", {}).get("store_id")}
+            self._cluster.pd("operators", {"name": "transfer-core", **peer, "to_core": self._random.randrange(cores)})
+            before, self._seen_migrations = self._seen_migrations, self._finished_migrations()
+            self._migrations += max(0, self._seen_migrations - before)
+
+    def _finished_migrations(self) -> int:
+        """A node that restarts forgets its own."""
+        return sum(map(int, re.findall(r"^basalt_region_moves_total\S* (\d+)", self._cluster.metrics(), re.MULTILINE)))
 
     def _kill_node(self) -> None:
         self._kill(self._random.choice(self._cluster.nodes))
