@@ -78,9 +78,12 @@ pub struct RestoreArgs {
     /// Restore although a log backup or a TiCDC changefeed follows the range. They miss the restored keys.
     #[arg(long)]
     allow_unlogged: bool,
-    /// Place of a log backup that was running when the backup was made. It must have the same key, if any.
+    /// Place of a log backup that was running when the backup was made.
     #[arg(long, value_name = "URL", requires = "to")]
     log: Option<String>,
+    /// File with the AES key of the log, if that differs from the key of the backup.
+    #[arg(long, value_name = "FILE", requires = "log")]
+    log_encryption_key_file: Option<PathBuf>,
     /// Roll the backup forward to this moment: a time like 2030-01-31T09:30:00Z, a timestamp, or `latest`.
     #[arg(long, value_name = "TIME", requires = "log")]
     to: Option<String>,
@@ -152,11 +155,11 @@ impl RestoreArgs {
         let (Some(url), Some(to)) = (&self.log, &self.to) else { return Ok(None) };
         let to =
             (to != "latest").then(|| to.parse::<Moment>()).transpose().map_err(|why| anyhow!("invalid --to: {why}"))?;
-        Ok(Some(PointInTime {
-            log: archive.with_same_key(url).await?,
-            to: to.map(|moment| moment.0),
-            sort_bytes: SORT_BYTES,
-        }))
+        let log = match &self.log_encryption_key_file {
+            Some(path) => Archive::open(url, read_key(None, Some(path))?).await?,
+            None => archive.with_same_key(url).await?,
+        };
+        Ok(Some(PointInTime { log, to: to.map(|moment| moment.0), sort_bytes: SORT_BYTES }))
     }
 
     pub(super) fn options(&self) -> Result<RestoreOptions> {
@@ -177,20 +180,21 @@ impl RestoreArgs {
 
 impl StorageArgs {
     pub(super) async fn open(&self) -> Result<Archive> {
-        Ok(Archive::open(self.storage.as_deref().unwrap_or_default(), self.key()?).await?)
+        let key = read_key(self.encryption_key.clone(), self.encryption_key_file.as_ref())?;
+        Ok(Archive::open(self.storage.as_deref().unwrap_or_default(), key).await?)
     }
+}
 
-    fn key(&self) -> Result<Option<Bytes>> {
-        let mut digits = self.encryption_key.clone().map(String::into_bytes);
-        if let Some(path) = &self.encryption_key_file {
-            let file = std::fs::File::open(path);
-            let read = file.and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(digits.insert(Vec::new())));
-            read.with_context(|| format!("failed to read the encryption key from {}", path.display()))?;
-        }
-        // The decoder's error would quote a part of the key.
-        let malformed = |_| anyhow!("the encryption key must have 32, 48 or 64 hexadecimal digits");
-        digits.map(|digits| hex::decode(digits.trim_ascii()).map(Bytes::from).map_err(malformed)).transpose()
+fn read_key(text: Option<String>, file: Option<&PathBuf>) -> Result<Option<Bytes>> {
+    let mut digits = text.map(String::into_bytes);
+    if let Some(path) = file {
+        let file = std::fs::File::open(path);
+        let read = file.and_then(|file| file.take(KEY_FILE_BYTES_MAX).read_to_end(digits.insert(Vec::new())));
+        read.with_context(|| format!("failed to read the encryption key from {}", path.display()))?;
     }
+    // The decoder's error would quote a part of the key.
+    let malformed = |_| anyhow!("the encryption key must have 32, 48 or 64 hexadecimal digits");
+    digits.map(|digits| hex::decode(digits.trim_ascii()).map(Bytes::from).map_err(malformed)).transpose()
 }
 
 impl RangeArgs {

@@ -150,6 +150,7 @@ impl Report {
     fn add_window(&mut self, first: &str, mut index: Index) {
         self.add_moment(first, index.since);
         self.add_moment("checkpoint", index.checkpoint);
+        index.gaps.retain(|gap| gap.finished > index.since);
         index.gaps.sort_by_key(|gap| gap.checkpoint);
         let gaps = index.gaps.iter().map(|gap| {
             self.line("gap", &format!("{} to {} in {}", Moment(gap.checkpoint), Moment(gap.finished), gap_range(gap)));

@@ -188,6 +188,29 @@ def test_a_range_deletion_stays_a_gap_after_a_crash(cluster, key, tmp_path, requ
     assert read(cluster, key) == {key + b"a": b"1", key + b"z": b"2"}
 
 
+def test_incremental_backups_hide_no_gap(source, cluster, key, tmp_path):
+    with logging(source, tmp_path):
+        write(source, {key + b"a": b"1"})
+        since = back_up(source, tmp_path, key)
+        ask(source, key, kv.DeleteRangeRequest(start_key=key + b"a", end_key=key + b"b"))
+        for name in "first", "second":
+            since = succeeds(source, "backup", "-s", tmp_path / name, "--since-ts", since, *within(key))["backup_ts"]
+    for name in "txn", "first":
+        succeeds(cluster, "restore", "-s", tmp_path / name)
+    assert "use a full backup" in fails(cluster, *restore(tmp_path, "latest", "second"))
+
+
+def test_a_log_can_have_another_key_than_its_backup(source, cluster, key, tmp_path):
+    with logging(source, tmp_path, *KEY):
+        back_up(source, tmp_path, key)
+        write(source, {key: b"secret"})
+    assert not any(b"secret" in file.read_bytes() for file in tmp_path.rglob("*.log"))
+    assert "the key is missing or wrong" in fails(cluster, *restore(tmp_path, "latest"))
+    (tmp_path / "key").write_text(KEY[1])
+    succeeds(cluster, *restore(tmp_path, "latest"), "--log-encryption-key-file", tmp_path / "key")
+    assert read(cluster, key) == {key: b"secret"}
+
+
 def test_writes_go_on_during_an_outage_and_are_logged_after_it(source, cluster, key, tmp_path):
     pairs = random_pairs(key, 60, 1 << 20)
     with logging(source, tmp_path):

@@ -86,6 +86,12 @@ impl Cluster {
         self.retry("read the log backup task", async || Ok(self.pd.log_task().await?)).await
     }
 
+    /// Returns the task if it logs any key of `range`.
+    pub(crate) async fn log_task_of(&self, range: &KeyRange) -> Result<Option<pd_client::LogTask>> {
+        let overlaps = |(start, end): &(Bytes, Bytes)| base::keys::overlaps(start, end, &range.start, &range.end);
+        Ok(self.log_task().await?.filter(|task| task.ranges.iter().any(overlaps)))
+    }
+
     /// Calls PD's REST API once. `path` follows `/pd/api/v1/`, and a null `body` is not sent.
     pub(crate) async fn http(&self, method: &str, path: &str, body: &Value) -> Attempt<Value> {
         let (address, path) = (self.pd.leader_address().await?, format!("/pd/api/v1/{path}"));

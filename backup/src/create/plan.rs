@@ -39,7 +39,9 @@ impl Run<'_> {
         if (scope.mode, scope.api) != (Mode::Raw, ApiVersion::V2) {
             return Ok(0);
         }
-        let Some(task) = self.cluster.log_task().await?.filter(|task| task.is_native()) else { return Ok(0) };
+        let Some(task) = self.cluster.log_task_of(&scope.range).await?.filter(|task| task.is_native()) else {
+            return Ok(0);
+        };
         // An older checkpoint does too, unless the log has a gap after it.
         let fresh = crate::log::await_checkpoint(self.cluster, &task, self.cluster.timestamp().await?).await;
         Ok(fresh

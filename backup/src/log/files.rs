@@ -41,7 +41,7 @@ impl<'a> Log<'a> {
     pub async fn open(archive: &'a Archive) -> Result<Log<'a>> {
         let indexes = read_indexes(archive, &list(archive).await?, INDEX_SUFFIX).await?;
         let absent =
-            || Error::Invalid(format!("{archive} holds no log of `basalt backup log`; one of `br log` needs br"));
+            || Error::Invalid(format!("{archive} holds no log, one whose start was interrupted, or one of `br log`"));
         let mut index = indexes.into_iter().max_by_key(|index| index.checkpoint).ok_or_else(absent)?;
         // Only a listing from after the index has all its flushes.
         let files = list(archive).await?;
@@ -49,7 +49,6 @@ impl<'a> Log<'a> {
             read_indexes(archive, &files, TRUNCATION_SUFFIX).await?.into_iter().max_by_key(|index| index.since);
         let Index { since, flushes: truncated, .. } = truncation.unwrap_or_default();
         index.since = index.since.max(since);
-        index.gaps.retain(|gap| gap.finished > index.since);
         let flushes =
             files.iter().filter_map(|file| MetadataName::parse(&file.name)).map(|name| (name.id, name)).collect();
         Ok(Log { index, archive, truncated, flushes, files })
@@ -98,7 +97,14 @@ impl<'a> Log<'a> {
             )));
         }
         let (since, storage) = (until.max(self.index.since), &self.archive.storage);
-        let flushes = self.index.flushes.keys().map(|writer| (*writer, self.first_after(*writer, since))).collect();
+        let counted = self.index.flushes.keys().map(|writer| (*writer, self.first_after(*writer, since)));
+        // A crash or a failed start leaves flushes that no index counts.
+        let listed =
+            self.flushes.values().filter(|name| name.max_ts <= since).map(|name| (name.id.writer, name.id.number + 1));
+        let mut flushes = self.truncated.clone();
+        for (writer, removed) in counted.chain(listed) {
+            flushes.entry(writer).and_modify(|count| *count = removed.max(*count)).or_insert(removed);
+        }
         let (path, truncation) =
             (format!("{INDEX_DIR}{since}{TRUNCATION_SUFFIX}"), Index { since, flushes, ..Default::default() });
         // The window shrinks first, so an interrupted run leaves only surplus files.

@@ -134,12 +134,20 @@ pub(crate) async fn await_checkpoint(cluster: &Cluster, task: &LogTask, ts: u64)
         } else if now.since(healthy_at) >= FAILURE_WAIT {
             failures.join("; ")
         } else if now.since(started) >= cluster.timeouts.retry {
-            "a transaction is still committing, or a region or a store is unavailable".into()
+            explain_stall(cluster).await?
         } else {
             continue;
         };
         return Err(Error::Invalid(format!("the log backup does not advance: {cause}")));
     }
+}
+
+async fn explain_stall(cluster: &Cluster) -> Result<String> {
+    let started = status(cluster).await?.map(|(_, records)| records.stores).unwrap_or_default();
+    Ok(match cluster.data_stores().await?.into_iter().find(|store| !started.contains(store)) {
+        Some(store) => format!("store {store} has not started the task; it must be up, and upgraded"),
+        None => "a transaction is still committing, or a region is unavailable".into(),
+    })
 }
 
 async fn remove(cluster: &Cluster, task: &LogTask) -> Result<()> {

@@ -149,8 +149,8 @@ pub async fn restore(
     let mut changes = None;
     if let Some(replay) = replay {
         // Sorting blocks, so it must precede the claim. It takes long, so a range that is not empty is refused first.
-        run.admit().await?;
-        changes = Some(Box::pin(replay.read(&placement, progress)).await?);
+        let chain_start = run.admit().await?.chain_start;
+        changes = Some(Box::pin(replay.read(&placement, chain_start, progress)).await?);
     } else if run.pieces.is_empty() && manifest.meta.start_version == 0 {
         progress.note("warning: the backup has no keys in the selected range");
     }

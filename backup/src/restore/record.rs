@@ -38,6 +38,9 @@ pub(super) struct Record {
     /// The moment to which a log has rolled the backup forward, or 0.
     #[prost(uint64, tag = "9")]
     restored_ts: u64,
+    /// After incremental backups: the start of the first. They have no range deletions since then.
+    #[prost(uint64, tag = "10")]
+    pub(super) chain_start: u64,
 }
 
 impl Record {
@@ -83,8 +86,10 @@ impl Run<'_> {
                 "an interrupted restore has left keys of {to}; finish it, or delete the range's keys"
             )));
         }
+        let earlier = last.as_ref().map(|last| last.chain_start).filter(|start| *start != 0);
+        let chain_start = self.manifest.meta.start_version.min(earlier.unwrap_or(u64::MAX));
         match decide(self.manifest, last, is_empty, self.options.allows_non_empty) {
-            Ok(record) => Ok(Record { keyspace_match, ..record }),
+            Ok(record) => Ok(Record { keyspace_match, chain_start, ..record }),
             Err(Refusal::NotEmpty) => Err(Error::NotEmpty(self.scope.range.to_string())),
             Err(Refusal::NoBase) => Err(Error::NoBase(self.manifest.meta.start_version)),
         }
@@ -138,6 +143,7 @@ mod tests {
         let last = |digest: &'static str, source, backup_ts, is_finished| {
             Some(Record {
                 restored_ts: 0,
+                chain_start: 0,
                 digest: digest.into(),
                 source,
                 backup_ts,

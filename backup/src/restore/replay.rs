@@ -74,7 +74,7 @@ impl<'a> Replay<'a> {
             )
         } else if point.to.is_none() && log.has_far_later_files() {
             format!(
-                "the log is complete up to {}, but has much later files: it is stalled, \
+                "the log is complete up to {}, but has much later files: its checkpoint lags, \
                  or its latest index is missing; give that timestamp instead of `latest`",
                 Moment(index.checkpoint)
             )
@@ -90,8 +90,17 @@ impl<'a> Replay<'a> {
     }
 
     /// Checks all files, and returns the last change of each selected key under its key in the target.
-    pub(super) async fn read(&self, placement: &Placement, progress: &dyn Progress) -> Result<Sorted> {
-        self.source.readable_parts(&placement.selected).iter().try_for_each(|range| self.check_complete(range))?;
+    pub(super) async fn read(
+        &self,
+        placement: &Placement,
+        chain_start: u64,
+        progress: &dyn Progress,
+    ) -> Result<Sorted> {
+        let full_ts = if chain_start == 0 { self.since } else { chain_start };
+        self.source
+            .readable_parts(&placement.selected)
+            .iter()
+            .try_for_each(|range| self.check_complete(range, full_ts))?;
         let mut sorter = Sorter::new(self.point.log.log_keys().await?, self.point.sort_bytes)?;
         let add = |row: Row| {
             if is_raw_key(self.log.index.is_api_v2, &row.key) != (self.source.mode == Mode::Raw) {
@@ -103,7 +112,7 @@ impl<'a> Replay<'a> {
         sorter.finish()
     }
 
-    fn check_complete(&self, range: &KeyRange) -> Result<()> {
+    fn check_complete(&self, range: &KeyRange, full_ts: u64) -> Result<()> {
         let (index, stored) = (&self.log.index, range.encode());
         if !index.ranges.iter().any(|logged| KeyRange::new(&logged.start_key, &logged.end_key).covers(range)) {
             return Err(Error::Invalid(format!(
@@ -111,7 +120,7 @@ impl<'a> Replay<'a> {
             )));
         }
         let gaps = index.gaps.iter().filter(|gap| {
-            gap.finished > self.since && base::keys::overlaps(&gap.start, &gap.end, &stored.start, &stored.end)
+            gap.finished > full_ts && base::keys::overlaps(&gap.start, &gap.end, &stored.start, &stored.end)
         });
         // An operation during the backup may have changed what that has read.
         let limits =
@@ -124,7 +133,7 @@ impl<'a> Replay<'a> {
         } else {
             String::new()
         };
-        let remedy = format!("{earlier}select other keys, or use a backup from after {}", Moment(gap.finished));
+        let remedy = format!("{earlier}select other keys, or use a full backup from after {}", Moment(gap.finished));
         Err(Error::Gap { range: gap_range(gap), at: Moment(gap.started), remedy })
     }
 }

@@ -12,9 +12,7 @@ impl Run<'_> {
         if self.options.allows_unlogged || !self.scope.is_versioned() {
             return Ok(());
         }
-        if let Some(task) =
-            self.cluster.log_task().await?.filter(|task| task.ranges.iter().any(|(start, end)| overlaps(start, end)))
-        {
+        if let Some(task) = self.cluster.log_task_of(&self.scope.range).await? {
             return Err(Error::Unlogged(format!("the log backup {:?}", task.info.name)));
         }
         if self.scope.mode == Mode::Txn && (overlaps(b"m", b"n") || overlaps(b"t", b"u")) {
