@@ -240,13 +240,13 @@ impl Output {
     }
 }
 
+/// The lookups fill the block cache. Otherwise each would read the filters and indexes of cold SSTs again.
 fn begin_scan(feed: &Feed, checkpoint: TimeStamp) -> Result<IncrementalScan<RegionView>, FeedError> {
-    let (view, Selection { start, end, is_raw, is_log, .. }) = (feed.tap.view()?.fill_cache(false), &feed.selection);
+    let (view, Selection { start, end, is_raw, is_log, .. }) = (feed.tap.view()?, &feed.selection);
     let limit = if *is_log && feed.has_bug(InjectedBug::LogIgnoresFailedScan) { 3 } else { usize::MAX };
     let candidates =
         view.keys_after(if *is_raw { Cf::Default } else { Cf::Write }, start, end, checkpoint.0).take(limit);
-    let scan = IncrementalScan::new(view, &feed.selection, checkpoint);
-    Ok(if checkpoint.is_zero() { scan } else { scan.with_candidates(Box::new(candidates)) })
+    Ok(IncrementalScan::new(view, &feed.selection, checkpoint).with_candidates(Box::new(candidates)))
 }
 
 async fn wait_for_room(subscriber: &dyn Consumer, check: impl Fn() -> Result<(), FeedError>) -> Result<(), FeedError> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct CdcConfig {
     /// Interval of resolved timestamps (`cdc.min-ts-interval`). A feed over many cores lags by about this much.
-    #[default(Duration::from_millis(100))]
+    #[default(Duration::from_millis(75))]
     pub interval: Duration,
     /// Incremental scans that run at a time (`cdc.incremental-scan-concurrency`).
     #[default(6)]
