@@ -25,7 +25,7 @@ from client.calls import prewrite, put
 from client.cluster import Cluster
 from client.ctl import Ctl
 from client.patience import wait_for
-from client.protos import kv
+from client.protos import kv, logbackup
 from client.servers import start_node, start_pd
 
 V2 = "[storage]\napi-version = 2\n"
@@ -261,6 +261,20 @@ def test_an_interrupted_replay_continues_but_never_goes_back(source, cluster, ke
     assert "finish it" in fails(cluster, *restore(tmp_path, backup_ts), "--allow-non-empty")
     succeeds(cluster, *restore(tmp_path, "latest"))
     assert read(cluster, key) == pairs
+
+
+def test_a_region_has_a_checkpoint_only_at_its_version_and_while_the_task_runs(source, key, tmp_path):
+    region, response = source.place(key).region, logbackup.GetLastFlushTSOfRegionResponse
+    call = source.stores[0].channel.unary_unary("/logbackup.LogBackup/GetLastFlushTSOfRegion")
+
+    def last_flush(version):
+        request = logbackup.GetLastFlushTSOfRegionRequest(regions=[{"id": region.id, "epoch_version": version}])
+        return response.FromString(call(request.SerializeToString(), timeout=30)).checkpoints[0]
+
+    with logging(source, tmp_path):
+        assert logged_moment(source) <= last_flush(region.region_epoch.version).checkpoint < source.timestamps(1)
+        assert last_flush(region.region_epoch.version + 1).err.HasField("epoch_not_match")
+    assert last_flush(region.region_epoch.version).err.HasField("not_leader")
 
 
 def test_a_start_that_a_node_refuses_leaves_nothing(start, tmp_path):

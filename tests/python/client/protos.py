@@ -25,9 +25,10 @@ def _load(names: "list[str]") -> list:
             sys.path.remove(folder)
 
 
-cdc, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_stubs = _load(
+cdc, logbackup, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_stubs = _load(
     [
         "cdcpb_pb2",
+        "logbackup_pb2",
         "resource_manager_pb2",
         "kvrpcpb_pb2",
         "tikvpb_pb2",
