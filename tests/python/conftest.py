@@ -55,7 +55,8 @@ def start(folder: Path) -> Callable:
 @pytest.fixture(scope="session")
 def cluster(start) -> Iterator[Cluster]:
     """One node of one core, API V1."""
-    with start("one") as cluster:
+    # The first round of GC, after about ten minutes, would refuse the small timestamps of later tests.
+    with start("one", config='basalt.gc-life-time = "0s"') as cluster:
         yield cluster
 
 

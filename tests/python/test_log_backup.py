@@ -86,6 +86,13 @@ def findings(cluster):
 
 
 @pytest.fixture(scope="module")
+def cluster(start):
+    """The target of restores. A split during a read of its large values would hide keys."""
+    with start("log-target", config='split.byte-threshold = "1TiB"') as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
 def source(start):
     with start("log-source", cores=2, config='basalt.log-backup-memory = "16MiB"') as cluster:
         yield cluster

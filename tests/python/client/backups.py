@@ -85,10 +85,12 @@ def ask(cluster: Cluster, key: bytes, request: Message, plain: bool = False) -> 
 
 def write(cluster: Cluster, pairs: "dict[bytes, Optional[bytes]]") -> None:
     """Commits each key on its own; `None` deletes it."""
-    first = cluster.timestamps(2)
+    start = cluster.timestamps(1)
     for key, value in pairs.items():
-        assert not ask(cluster, key, prewrite(first, delete(key) if value is None else put(key, value))).errors
-        assert not ask(cluster, key, commit(first, first + 1, key)).HasField("error")
+        mutation = delete(key) if value is None else put(key, value)
+        assert not ask(cluster, key, prewrite(start, mutation, lock_ttl=1000 * COMMAND_SECONDS)).errors
+        # A timestamp from before the prewrite could be below the checkpoint of a log backup.
+        assert not ask(cluster, key, commit(start, cluster.timestamps(1), key)).HasField("error")
 
 
 def read(cluster: Cluster, prefix: bytes) -> Pairs:
