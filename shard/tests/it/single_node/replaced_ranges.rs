@@ -44,8 +44,10 @@ impl Node {
     async fn start(mut config: ShardConfig) -> Node {
         (config.gc.slice_records, config.migration_chunk_bytes) = (1, 1);
         let (sender, receiver) = executor::mailbox(1024);
-        let host = CoreHost::new(CoreId(0), super::node_shared(STORE, vec![sender]));
         let resources = NodeResources::new(TokenBucket::new(100, 1), TokenBucket::new(100, 1), Default::default());
+        let mut node = super::node_shared(STORE, vec![sender]);
+        Arc::get_mut(&mut node).expect("not shared yet").resources = resources.clone();
+        let host = CoreHost::new(CoreId(0), node);
         for id in [ShardId(0), ShardId(1)] {
             let engine = SimEngine::open(&SimEngineDisk::new(), 1, SimEngineFaults::default()).expect("an engine");
             let [log_dir, snap_dir] = ["log", "snap"].map(|name| PathBuf::from(format!("/{name}-{id}")));
