@@ -154,10 +154,15 @@ fn election_without_pd_blocks_1pc_only_in_its_own_region() {
             None
         })
         .await;
-        for (key, route) in &routes {
+        for (node, (key, route)) in routes.iter().enumerate() {
             let response = one_pc(&clients, route, route.leader, key, ts).await;
-            // A busy machine may cause an election in this region too.
-            if response.region_error.as_ref().is_none_or(|error| error.not_leader.is_none()) {
+            // A busy machine may cause an election in this region too. A leader that steps down because of its disk
+            // can win that election, and then needs PD like any new leader.
+            let stepped_down = cluster.node_log(node).contains("Raft log disk is stalled");
+            let had_election = response.region_error.as_ref().is_some_and(|error| {
+                error.not_leader.is_some() || (stepped_down && error.max_timestamp_not_synced.is_some())
+            });
+            if !had_election {
                 assert!(response.one_pc_commit_ts > ts, "{response:?}");
             }
         }
