@@ -116,7 +116,6 @@ pub fn read_rows(DataFile { contents, group }: &DataFile, is_api_v2: bool, keys:
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt as _;
     use proto::backup::{CipherInfo, CompressionType};
     use proto::cdcpb::event::row::OpType;
     use proto::encryptionpb::EncryptionMethod;
@@ -137,7 +136,7 @@ mod tests {
 
     fn keys(byte: u8) -> Keys {
         let key = CipherInfo { cipher_type: EncryptionMethod::Aes128Ctr.into(), cipher_key: vec![byte; 16].into() };
-        Keys::load(key, &[]).now_or_never().expect("no I/O").expect("a key")
+        Keys::new(key)
     }
 
     fn build(rows: &[Row]) -> Vec<DataFile> {

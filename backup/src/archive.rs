@@ -56,8 +56,8 @@ impl Archive {
         self.cipher.is_some()
     }
 
-    pub(crate) async fn log_keys(&self) -> Result<backup_log::Keys> {
-        Ok(backup_log::Keys::load(self.cipher_info.clone(), &[]).await?)
+    pub(crate) fn log_keys(&self) -> backup_log::Keys {
+        backup_log::Keys::new(self.cipher_info.clone())
     }
 
     /// Returns the stored bytes of a metadata file, or `None` if it does not exist.

@@ -52,6 +52,11 @@ impl Error {
         Error { kind: self.kind, message: format!("{what}: {}", self.message) }
     }
 
+    /// Replaces a word in the text.
+    pub(crate) fn replace(self, word: &str, by: &str) -> Error {
+        Error { kind: self.kind, message: self.message.replace(word, by) }
+    }
+
     /// Returns the error's class.
     pub fn kind(&self) -> ErrorKind {
         self.kind

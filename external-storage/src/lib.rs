@@ -12,14 +12,15 @@
 //!   sim                 replaces the threads and all kinds of storage in the simulator
 //!   location, cipher    storage URLs; AES-CTR
 //!   master_key          wraps the data keys of log backups
+//!   kms                 a blocking client of AWS KMS, which needs no core
 //! ```
 //!
-//! No error, log line or `Debug` output of this crate has a key or token. The `Debug` output of the protobuf messages
-//! `StorageBackend` and `CipherInfo` does, so log a [`Storage`] instead.
+//! No error, log line or `Debug` output of this crate has a key or token.
 
 mod backend;
 mod cipher;
 mod error;
+mod kms;
 mod local;
 mod location;
 mod master_key;
@@ -34,8 +35,9 @@ mod uploader;
 pub use backend::Entry;
 pub use cipher::{Cipher, IV_BYTES, random_iv};
 pub use error::{Error, ErrorKind, Result};
+pub use kms::{KmsConfig, KmsError};
 pub use location::{add_env_credentials, parse_url, public_url};
-pub use master_key::MasterKey;
+pub use master_key::{MasterKey, WrappingKey};
 pub use storage::{Listing, Reader, Storage, Writer};
 pub use transfer::{Expected, sha256};
 pub use uploader::{Uploaded, Uploader};

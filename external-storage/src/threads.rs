@@ -6,10 +6,12 @@
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::time::Duration;
 
 use executor::Class;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
+pub(crate) use tokio::time::sleep;
 
 use crate::{Error, ErrorKind, Result, sim};
 
@@ -54,6 +56,23 @@ pub(crate) async fn run<T: Send + 'static>(call: impl FnOnce() -> Result<T> + Se
 /// Waits for a future that needs the tokio runtime. Only for calls on a storage thread.
 pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
     Handle::current().block_on(future)
+}
+
+/// Waits for a future on a thread and a runtime of its own, which end with it. Returns `None` after `timeout`.
+///
+/// It needs no core, so it works at a process's start. The future must share no connection with other calls.
+pub(crate) fn run_alone<T: Send>(timeout: Duration, future: impl Future<Output = T> + Send) -> Result<Option<T>> {
+    let run = move || {
+        let runtime = Builder::new_current_thread().enable_all().thread_name(THREAD_NAME).build()?;
+        let output = runtime.block_on(async { tokio::time::timeout(timeout, future).await.ok() });
+        // Dropping the runtime would wait for a DNS lookup that hangs.
+        runtime.shutdown_background();
+        Ok(output)
+    };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name(THREAD_NAME.into()).spawn_scoped(scope, run)?;
+        thread.join().unwrap_or_else(|_| Err(Error::new(ErrorKind::Unavailable, "a storage thread panicked")))
+    })
 }
 
 fn submit(runtime: &Handle, caller: Weak<()>, call: impl FnOnce() + Send + 'static) {

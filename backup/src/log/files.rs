@@ -69,7 +69,7 @@ impl<'a> Log<'a> {
         progress: &dyn Progress,
         mut visit: impl FnMut(Row) -> Result<()>,
     ) -> Result<()> {
-        let (needed, keys) = (self.flushes_within(since, to)?, self.archive.log_keys().await?);
+        let (needed, keys) = (self.flushes_within(since, to)?, self.archive.log_keys());
         let is_needed = |file: &&Entry| {
             file.name.ends_with(".log") && FlushId::of(&file.name).is_some_and(|id| needed.contains_key(&id))
         };

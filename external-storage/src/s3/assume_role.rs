@@ -63,16 +63,15 @@ struct Keys {
 }
 
 impl AssumeRole {
-    pub(super) fn new(s3: &S3, endpoint: Url, source: AwsCredentialProvider) -> Result<AssumeRole> {
+    pub(super) fn new(s3: &S3, transport: Transport, endpoint: Url, source: AwsCredentialProvider) -> AssumeRole {
         let mut form = form_urlencoded::Serializer::new(String::new());
         form.extend_pairs([("Action", "AssumeRole"), ("Version", "2011-06-15"), ("RoleSessionName", "basalt")]);
         form.append_pair("RoleArn", &s3.role_arn).append_pair("DurationSeconds", &SESSION.as_secs().to_string());
         if !s3.external_id.is_empty() {
             form.append_pair("ExternalId", &s3.external_id);
         }
-        let (transport, region) =
-            (super::http::Connector::new(&endpoint)?.transport(), super::settings::region(s3).into());
-        Ok(AssumeRole { source, transport, endpoint, region, form: form.finish(), cache: Mutex::default() })
+        let region = super::settings::region(s3).into();
+        AssumeRole { source, transport, endpoint, region, form: form.finish(), cache: Mutex::default() }
     }
 
     async fn fetch(&self) -> Result<Arc<AwsCredential>> {

@@ -31,19 +31,24 @@ impl Connector {
     /// The client honours `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, unless `endpoint` is on this machine.
     pub(super) fn new(endpoint: &Url) -> Result<Connector> {
         static CLIENTS: [OnceLock<Client>; 2] = [OnceLock::new(), OnceLock::new()];
-        let is_direct = is_loopback(endpoint);
-        let shared = &CLIENTS[usize::from(is_direct)];
+        let shared = &CLIENTS[usize::from(is_loopback(endpoint))];
         if let Some(client) = shared.get() {
             return Ok(Connector(client.clone()));
         }
+        let Connector(client) = Connector::unshared(endpoint)?;
+        Ok(Connector(shared.get_or_init(|| client).clone()))
+    }
+
+    /// Like [`new`](Self::new), with connections of its own.
+    pub(super) fn unshared(endpoint: &Url) -> Result<Connector> {
+        let is_direct = is_loopback(endpoint);
         // This fails only if a provider is installed already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = client_builder(is_direct).build().or_else(|error| {
-            tracing::warn!(%error, "cannot load the system's CA certificates; only http endpoints of S3 will work");
+            tracing::warn!(%error, "cannot load the system's CA certificates; only http endpoints will work");
             client_builder(is_direct).tls_certs_only([]).build()
         });
-        let client = client.map_err(|error| Error::new(ErrorKind::Unavailable, error))?;
-        Ok(Connector(shared.get_or_init(|| client).clone()))
+        client.map(Connector).map_err(|error| Error::new(ErrorKind::Unavailable, error))
     }
 
     pub(super) fn transport(&self) -> Transport {

@@ -4,6 +4,7 @@ mod assume_role;
 mod http;
 mod profile;
 mod retry;
+mod service;
 mod settings;
 mod upload;
 
@@ -22,6 +23,8 @@ use object_store::{
 use proto::backup::S3;
 
 use self::assume_role::AssumeRole;
+use self::http::Connector;
+pub(crate) use self::service::Service;
 pub(crate) use self::settings::{complete_from_env, process_env, validate};
 use self::upload::Upload;
 use crate::backend::{Backend, CHUNK_BYTES, Entry, Name, Sink, Source};
@@ -42,12 +45,7 @@ impl Bucket {
     pub(crate) fn open(mut s3: S3) -> Result<Arc<Bucket>> {
         /// The last bucket that uses a role. A restore opens it for each file, and should fetch credentials only once.
         static WITH_ROLE: Mutex<Option<(S3, Arc<Bucket>)>> = Mutex::new(None);
-        complete_from_env(&mut s3, &process_env);
-        validate(&s3)?;
-        if settings::uses_profile(&s3, &process_env) {
-            profile::complete(&mut s3, &process_env)?;
-            validate(&s3)?;
-        }
+        complete(&mut s3)?;
         if !s3.access_key.is_empty() && s3.role_arn.is_empty() {
             return Bucket::new(&s3);
         }
@@ -61,7 +59,8 @@ impl Bucket {
         let builder = settings::builder(s3, &process_env)?;
         let mut client = builder.clone().build()?;
         if !s3.role_arn.is_empty() {
-            let role = AssumeRole::new(s3, settings::role_endpoint(s3, &process_env)?, client.credentials().clone())?;
+            let sts = settings::role_endpoint(s3, &process_env)?;
+            let role = AssumeRole::new(s3, Connector::new(&sts)?.transport(), sts, client.credentials().clone());
             client = builder.clone().with_credentials(Arc::new(role)).build()?;
         }
         let mut headers = HeaderMap::new();
@@ -135,6 +134,17 @@ impl Backend for Arc<Bucket> {
     fn delete(&self, name: &Name) -> Result<()> {
         Ok(block_on(self.client.delete(&self.path(name)?))?)
     }
+}
+
+/// Fills in what `s3` lacks from the environment and the profile, and checks the result.
+fn complete(s3: &mut S3) -> Result<()> {
+    complete_from_env(s3, &process_env);
+    validate(s3)?;
+    if settings::uses_profile(s3, &process_env) {
+        profile::complete(s3, &process_env)?;
+        validate(s3)?;
+    }
+    Ok(())
 }
 
 /// Joins the pieces in which the network delivers a body.

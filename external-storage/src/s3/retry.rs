@@ -24,7 +24,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// An HTTP client whose errors are final.
 #[derive(Clone, Debug)]
-pub(super) struct Transport(pub(super) reqwest::Client);
+pub(crate) struct Transport(pub(super) reqwest::Client);
 
 #[async_trait::async_trait]
 impl HttpService for Transport {

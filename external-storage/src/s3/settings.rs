@@ -136,7 +136,7 @@ fn is_aws(endpoint: &Url) -> bool {
     endpoint.domain().is_some_and(|host| host.trim_end_matches(".cn").ends_with(".amazonaws.com"))
 }
 
-fn aws_url(service: &str, s3: &S3) -> String {
+pub(super) fn aws_url(service: &str, s3: &S3) -> String {
     let suffix = if region(s3).starts_with("cn-") { ".cn" } else { "" };
     format!("https://{service}.{}.amazonaws.com{suffix}", region(s3))
 }
@@ -155,7 +155,7 @@ fn is_virtual_hosted(s3: &S3, endpoint: &Url) -> bool {
 }
 
 /// Returns the server's URL, which includes the bucket for virtual-hosted requests.
-fn endpoint(s3: &S3) -> Result<Url> {
+pub(super) fn endpoint(s3: &S3) -> Result<Url> {
     let malformed = || Error::invalid("the S3 endpoint must be an http or https URL without a user, query or fragment");
     let default = aws_url("s3", s3);
     let mut url = Url::parse(if s3.endpoint.is_empty() { &default } else { &s3.endpoint }).map_err(|_| malformed())?;

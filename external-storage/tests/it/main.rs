@@ -1,6 +1,7 @@
 //! External storage through its public interface: directories, a mock S3 server on loopback, and URLs.
 
 mod files;
+mod kms;
 mod mock_s3;
 mod s3;
 mod urls;

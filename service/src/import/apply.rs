@@ -3,12 +3,11 @@
 //! With `Apply`, `br` names parts that the leader reads from the storage. `basalt restore` sends rows with `WriteRows`.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use backup_log::{Entries, Keys, PART_BYTES_MAX, WriteRowsRequest, stored_pairs, unpack};
 use bytes::Bytes;
 use executor::Class;
-use external_storage::Storage;
+use external_storage::{MasterKey, Storage};
 use mvcc::txn::{WriteRecord, key};
 use mvcc::{Cf, Modify, ReadError};
 use proto::backup::DataFileInfo;
@@ -69,7 +68,10 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
         return Err("the request must have files, and one rewrite rule for each".into());
     }
     let (context, downloads) = (request.context.unwrap_or_default(), &importer.host.node.resources.downloads);
-    let keys = Arc::new(Keys::load(request.cipher_info.unwrap_or_default(), &request.master_keys).await?);
+    let (data_key, mut master_keys) = (request.cipher_info.unwrap_or_default(), Vec::new());
+    for config in &request.master_keys {
+        master_keys.push(MasterKey::load(config).await?);
+    }
     let storage = Storage::open(&request.storage_backend.unwrap_or_default()).await?;
     let _turn = downloads.wait_for_turn(RUNNING_PER_CORE * executor::cores()).await?;
     Box::pin(leader_read(&importer.host, context.clone())).await?;
@@ -77,7 +79,8 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
         *file = format!(" file {}", meta.name);
         let cf = Cf::from_name(&meta.cf).filter(|cf| matches!(cf, Cf::Default | Cf::Write));
         let cf = cf.ok_or("the column family must be default or write")?;
-        let entries = fetch(&storage, &meta, keys.clone()).await?;
+        let keys = Keys::of_part(meta.file_encryption_info.as_ref(), &data_key, &master_keys).await?;
+        let entries = fetch(&storage, &meta, keys).await?;
         if let Some(limiter) = downloads.limiter() {
             executor::sleep(limiter.take(executor::now(), meta.range_length)).await;
         }
@@ -86,7 +89,7 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
     Ok(())
 }
 
-async fn fetch(storage: &Storage, meta: &KvMeta, keys: Arc<Keys>) -> Result<Entries, ApplyError> {
+async fn fetch(storage: &Storage, meta: &KvMeta, keys: Keys) -> Result<Entries, ApplyError> {
     let stored = match meta.range_length {
         0 => storage.get(&meta.name, PART_BYTES_MAX as usize).await?,
         1..=PART_BYTES_MAX => storage.get_range(&meta.name, meta.range_offset, meta.range_length).await?,

@@ -91,13 +91,13 @@ class Cluster:
         self.stores = [Store(node) for node in about["nodes"]]
         self.pd_address: str = about["pd"]
         self.pd_pid: int = about["pd_pid"]
-        self._channel = grpc.insecure_channel(self.pd_address)
-        self.pd = PdStub(self._channel)
+        self.pd_channel = grpc.insecure_channel(self.pd_address)
+        self.pd = PdStub(self.pd_channel)
         self.id: int = self.pd.GetMembers(pdpb.GetMembersRequest(), timeout=CALL_SECONDS).header.cluster_id
 
     def close(self) -> None:
         """Closes its connections."""
-        for channel in [self._channel, *(store.channel for store in self.stores)]:
+        for channel in [self.pd_channel, *(store.channel for store in self.stores)]:
             channel.close()
 
     @property

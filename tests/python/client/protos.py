@@ -25,7 +25,7 @@ def _load(names: "list[str]") -> list:
             sys.path.remove(folder)
 
 
-cdc, logbackup, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_stubs = _load(
+cdc, logbackup, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, *_more = _load(
     [
         "cdcpb_pb2",
         "logbackup_pb2",
@@ -38,13 +38,18 @@ cdc, logbackup, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, 
         "deadlock_pb2",
         "health_pb2",
         "import_sstpb_pb2",
+        "backup_pb2",
+        "encryptionpb_pb2",
+        "etcdserverpb_pb2",
+        "etcdserverpb_pb2_grpc",
         "import_sstpb_pb2_grpc",
         "tikvpb_pb2_grpc",
         "pdpb_pb2_grpc",
         "health_pb2_grpc",
     ]
 )
-_sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs = _stubs
+backup, encryptionpb, etcd, _etcd_stubs, _sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs = _more
+EtcdStub = _etcd_stubs.KVStub
 ImportStub = _sst_stubs.ImportSSTStub
 TikvStub = _tikv_stubs.TikvStub
 PdStub = _pd_stubs.PDStub
