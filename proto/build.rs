@@ -12,6 +12,13 @@ use prost::Message;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
+macro_rules! secret_messages {
+    ($($package:ident::$message:ident),* $(,)?) => {
+        const SECRET_MESSAGES: &[&str] = &[$(concat!(".", stringify!($package), ".", stringify!($message))),*];
+    };
+}
+include!("build/secret_messages.rs");
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=protos");
     println!("cargo::rerun-if-changed=build");
@@ -30,6 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .btree_map(["."])
         // A scan returns thousands of pairs. The error is rare and many times larger than the other fields.
         .boxed(".kvrpcpb.KvPair.error")
+        .skip_debug(SECRET_MESSAGES.iter().map(|name| name.replace(".Gcs", ".GCS")))
         .service_generator(Box::new(services::Generator))
         .compile_fds(descriptors)?;
     Ok(())

@@ -126,6 +126,7 @@ async fn start_pds(
             command.arg("--allow-buffered");
         }
         command.args(config.tls().flags());
+        command.env("BASALT_SECURITY__REDACT_INFO_LOG", format!("{:?}", config.redact_info_log));
         pds.push(launch(member_name(index), command, ports.len() > 1, children).await?);
     }
     Ok(pds)

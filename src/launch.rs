@@ -42,6 +42,7 @@ impl Launch<'_> {
             level: self.config.log_level,
             format: self.config.log_format,
             file: self.config.log_file(),
+            redaction: self.config.redact_info_log,
             is_level_from_flag: self.args.log_level.is_some(),
             // A member must be able to transfer its leadership while the disk under standard error hangs.
             is_queued: self.role == Role::Pd,

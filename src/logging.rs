@@ -1,16 +1,20 @@
 //! The process's log, which goes to standard error or to a file.
 
 mod file;
+mod redaction;
 
 use std::io::Write;
 
 use anyhow::{Context as _, Result};
+use base::redact;
 use serde::{Deserialize, Serialize};
+use tracing::Subscriber;
 use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
-use tracing_subscriber::{EnvFilter, Layer as _, Registry, filter::LevelFilter, reload};
+use tracing_subscriber::{EnvFilter, Layer, Registry, filter::LevelFilter, reload};
 
 pub(crate) use file::LogFile;
 
@@ -62,6 +66,7 @@ pub struct LogSettings {
     pub(crate) format: LogFormat,
     /// Without a file, the log goes to standard error.
     pub(crate) file: Option<LogFile>,
+    pub(crate) redaction: redact::Mode,
     /// Whether `level` comes from a flag, and so overrides `BASALT_LOG`.
     pub(crate) is_level_from_flag: bool,
     /// Whether a dedicated thread writes to standard error. One always writes to a file.
@@ -105,6 +110,10 @@ pub fn init() {
 
 /// Starts the log of a server and runs it. Its error also goes to the log file, and queued lines are flushed at the end.
 pub(crate) fn run_logged(settings: &LogSettings, server: impl FnOnce(LogFilter) -> Result<()>) -> Result<()> {
+    redact::set_mode(settings.redaction);
+    if redact::is_enabled() {
+        redaction::hook_panics(settings.redaction);
+    }
     let (writer, _guard) = match &settings.file {
         Some(file) => {
             diagnostics::set_log_file(&file.path);
@@ -134,9 +143,20 @@ fn queued(output: impl Write + Send + 'static) -> (BoxMakeWriter, Option<WorkerG
 
 fn install(writer: BoxMakeWriter, filter: EnvFilter, is_json: bool) -> LogFilter {
     let (filter, handle) = LogFilter::new(filter);
-    // Ignore write errors, such as a closed pipe: the subscriber would report them on standard error and panic.
-    let output = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
-    let output = if is_json { output.json().boxed() } else { output.with_ansi(false).boxed() };
-    Registry::default().with(filter).with(output).init();
+    Registry::default().with(filter).with(output(writer, is_json, redact::mode())).init();
     handle
+}
+
+fn output<S>(writer: BoxMakeWriter, is_json: bool, mode: redact::Mode) -> Box<dyn Layer<S> + Send + Sync>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+{
+    // Ignore write errors, such as a closed pipe: the subscriber would report them on standard error and panic.
+    let output = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false).with_ansi(false);
+    match (is_json, mode) {
+        (false, redact::Mode::Off) => output.boxed(),
+        (false, _) => output.fmt_fields(redaction::TextFields(mode)).boxed(),
+        (true, redact::Mode::Off) => output.json().boxed(),
+        (true, _) => output.json().map_event_format(|format| redaction::JsonEvents(mode, format)).boxed(),
+    }
 }

@@ -19,8 +19,9 @@ fn main() -> ExitCode {
             if let Some(usage) = error.downcast_ref::<clap::Error>() {
                 usage.exit();
             }
+            let reason = base::redact::text(base::redact::mode(), &basalt::error_chain(&error));
             // Standard error may be a closed pipe.
-            drop(writeln!(std::io::stderr(), "basalt: {}", basalt::error_chain(&error)));
+            drop(writeln!(std::io::stderr(), "basalt: {reason}"));
             ExitCode::FAILURE
         }
     }

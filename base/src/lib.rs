@@ -1,4 +1,5 @@
-//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket, key encodings and metrics.
+//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket, key encodings, metrics and
+//! the redaction of logs.
 //!
 //! This crate does no I/O, reads no clock and has no dependencies.
 
@@ -10,6 +11,7 @@ pub mod keyspace;
 pub mod metrics;
 mod prng;
 pub mod rare;
+pub mod redact;
 mod time;
 mod timestamp;
 mod token_bucket;

@@ -24,8 +24,11 @@ export function size(bytes) {
   return `${SHORT.format(bytes / 1024 ** power)} ${["B", "KiB", "MiB", "GiB", "TiB", "PiB"][power]}`;
 }
 
-/** @type {(hex: string) => number[]} */
-const unhex = (hex) => (hex.match(/../g) ?? []).map((pair) => Number.parseInt(pair, 16));
+/**
+ * A redacted key is `?`, and is shown so.
+ * @type {(hex: string) => number[]}
+ */
+const unhex = (hex) => (hex.replace("?", "3f").match(/../g) ?? []).map((pair) => Number.parseInt(pair, 16));
 
 /**
  * Shows printable ASCII as it is, and other bytes as `\xNN`, which `basalt ctl` accepts.

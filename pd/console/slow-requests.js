@@ -27,7 +27,7 @@ function row({ time_ms, store, core, region, command, total_us, stages, lock }) 
   if (lock) {
     const primary = lock.primary ? [", primary ", element("code", "", userKey(lock.primary))] : [];
     const holder = ` held by transaction ${lock.start_ts}`;
-    cause.append(element("div", "holder", element("code", "", userKey(lock.key)), holder, ...primary));
+    cause.append(element("div", "holder", element("code", "", userKey(lock.key || "?")), holder, ...primary));
   }
   const parts = stages.map((stage) => ({
     share: stage[1] / total_us,

@@ -1,4 +1,4 @@
-// The JSON of pd/src/console/view.rs and of /pd/api/v1/health. Keys are in hex.
+// The JSON of pd/src/console/view.rs and of /pd/api/v1/health. Keys are in hex, or `?` if redacted.
 
 interface Member {
   name: string;

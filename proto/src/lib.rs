@@ -12,6 +12,7 @@
 
 pub mod command;
 pub mod rpc;
+mod secrets;
 pub mod shallow;
 mod watermarks;
 

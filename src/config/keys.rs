@@ -9,7 +9,7 @@ use pd_client::PdOptions;
 use serde::{Deserialize, Serialize};
 use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
 
-use super::security::{no_encryption, no_redaction};
+use super::security::{no_encryption, redaction};
 use super::values::{
     GrpcCompression, LogSyncMode, SstCompression, address, boolean, choice, duration, duration_or_millis, integer,
     list, number, path, ratio, size, size_in_bytes, size_in_kib, size_or_auto, string, table,
@@ -307,9 +307,9 @@ keys! {
     /// Common names or DNS names that client certificates may have. An empty list admits every certificate of the CA.
     #[key("security.cert-allowed-cn", "list")]
     cert_allowed_cn: Vec<String> = Vec::new(),
-    /// Must be `false` or `"off"`: log redaction is not supported.
-    #[key("security.redact-info-log", "no_redaction")]
-    redact_info_log: () = (),
+    /// `true` or `"on"` logs `?` for keys and values, and `"marker"` logs `‹HEX›`. Both hide keys in the web console.
+    #[key("security.redact-info-log", "redaction")]
+    redact_info_log: base::redact::Mode = base::redact::Mode::Off,
     /// Must be `"plaintext"`: encryption at rest is not supported.
     #[key("security.encryption.data-encryption-method", "no_encryption")]
     data_encryption_method: () = (),

@@ -57,22 +57,26 @@ pub(super) mod no_encryption {
     }
 }
 
-/// A log redaction mode, which must be off.
-pub(super) mod no_redaction {
+/// A log redaction mode: a boolean, `on`, `off` or `marker`.
+pub(super) mod redaction {
+    use base::redact::Mode;
+
     use super::*;
 
-    pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
-        match Value::deserialize(deserializer)? {
-            Value::Boolean(false) => Ok(()),
-            Value::String(text) if ["false", "off"].iter().any(|off| text.eq_ignore_ascii_case(off)) => Ok(()),
-            value => Err(D::Error::custom(format!(
-                "the value is {value}, but Basalt does not redact its log, where errors from PD and RocksDB can \
-                 contain keys; set it to false and restrict access to the log"
-            ))),
+    pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Mode, D::Error> {
+        let value = Value::deserialize(deserializer)?;
+        match value.as_str().map_or_else(|| value.to_string(), str::to_ascii_lowercase).as_str() {
+            "false" | "off" => Ok(Mode::Off),
+            "true" | "on" => Ok(Mode::On),
+            "marker" => Ok(Mode::Marker),
+            _ => Err(D::Error::custom(format!("the value is {value}, but must be true, false or \"marker\""))),
         }
     }
 
-    pub(in crate::config) fn serialize<S: Serializer>(_: &(), serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_bool(false)
+    pub(in crate::config) fn serialize<S: Serializer>(mode: &Mode, serializer: S) -> Result<S::Ok, S::Error> {
+        match mode {
+            Mode::Marker => serializer.serialize_str("marker"),
+            _ => serializer.serialize_bool(*mode == Mode::On),
+        }
     }
 }

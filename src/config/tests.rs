@@ -215,8 +215,7 @@ fn unsupported_and_misspelt_security_keys_are_rejected() {
         ("security.cert-alowed-cn = ['pd']", "`security.cert-allowed-cn`?"),
         ("[security.encrypton]", "`security.encryption`?"),
         ("security = true", "must be a table"),
-        ("security.redact-info-log = true", "does not redact"),
-        ("security.redact-info-log = 'marker'", "does not redact"),
+        ("security.redact-info-log = 'yes'", "must be true, false or"),
     ] {
         assert_rejected(load(text), expected);
     }

@@ -35,7 +35,7 @@ pub(super) fn complete(s3: &mut S3, env: Env<'_>) -> Result<()> {
         }
         (s3.role_arn, s3.external_id) = (role, profile.remove("external_id").unwrap_or_default());
         for key in ["role_session_name", "duration_seconds"].into_iter().filter(|key| profile.contains_key(*key)) {
-            tracing::warn!(key, "this setting of the AWS profile has no effect");
+            tracing::warn!(setting = key, "this setting of the AWS profile has no effect");
         }
         if profile.get("credential_source").is_some_and(|source| source == "Environment") {
             profile.extend(KEYS.into_iter().filter_map(|key| Some((key.to_owned(), env(&key.to_uppercase())?))));

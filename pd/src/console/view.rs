@@ -1,11 +1,13 @@
 //! The JSON that the console's page reads. It may change with any release. `pd/console/types.d.ts` describes it.
 //!
-//! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits.
+//! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits. With redaction,
+//! every key is `?`.
 
 use crate::leader::LeaderState;
 use crate::leader::history::requests::SlowEntry;
 use crate::leader::regions::health::differences;
 use crate::leader::stores::liveness::store_status;
+use base::redact::{self, Mode};
 use bytes::Bytes;
 use pd_client::Notice;
 use pd_core::schedule::load::{HotPeer, StoreLoad};
@@ -52,11 +54,20 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
 /// Returns the rows of the heat map, and its columns from the oldest.
 pub(crate) fn heat_map(leader_state: &LeaderState) -> Value {
     let map = leader_state.history.heat_map();
-    let rows = map.rows().iter().map(|row| json!({ "start_key": hex::encode(&row.start_key), "regions": row.regions }));
+    let rows = map.rows().iter().map(|row| json!({ "start_key": key(&row.start_key), "regions": row.regions }));
     let columns = map.columns().map(|(time, loads)| {
         json!({ "time_s": time.seconds(), "loads": loads.iter().map(|load| (load * 10.0).round() / 10.0).collect::<Value>() })
     });
     json!({ "rows": rows.collect::<Value>(), "columns": columns.collect::<Value>() })
+}
+
+fn key(bytes: &[u8]) -> String {
+    if redact::is_enabled() && !bytes.is_empty() { "?".into() } else { hex::encode(bytes) }
+}
+
+/// Markers would serve no purpose on a page.
+fn message(text: &str) -> String {
+    redact::text(if redact::is_enabled() { Mode::On } else { Mode::Off }, text)
 }
 
 fn notices(leader_state: &LeaderState) -> Vec<Notice> {
@@ -67,7 +78,8 @@ fn notices(leader_state: &LeaderState) -> Vec<Notice> {
         value: record.value.clone(),
         ..Default::default()
     });
-    Notice::collect(&pairs.collect::<Vec<_>>(), executor::unix_time().millis())
+    let notices = Notice::collect(&pairs.collect::<Vec<_>>(), executor::unix_time().millis());
+    notices.into_iter().map(|notice| Notice { message: message(&notice.message), ..notice }).collect()
 }
 
 fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {
@@ -111,13 +123,13 @@ fn operators(leader_state: &LeaderState) -> Value {
     let count = scheduler.controller().operators().count() + on_cores.len();
     let on_stores = scheduler.controller().operators().map(|operator| operator.describe(now));
     let all = on_stores.chain(on_cores.values().map(|operator| operator.describe(now)));
-    json!({ "count": count, "first": all.take(OPERATORS_MAX).collect::<Value>() })
+    json!({ "count": count, "first": all.take(OPERATORS_MAX).map(|text| message(&text)).collect::<Value>() })
 }
 
 fn describe_slow(SlowEntry { store, core, request }: &SlowEntry) -> Value {
-    let lock = request.lock.as_ref().map(|lock| {
-        json!({ "start_ts": lock.start_ts.to_string(), "key": hex::encode(&lock.key), "primary": hex::encode(&lock.primary) })
-    });
+    let lock = request.lock.as_ref().map(
+        |lock| json!({ "start_ts": lock.start_ts.to_string(), "key": key(&lock.key), "primary": key(&lock.primary) }),
+    );
     json!({
         "time_ms": request.finished_unix_ms,
         "store": store,

@@ -89,6 +89,7 @@ pub enum ConfChangeType {
 
 /// A Raft log entry.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
+#[prost(skip_debug)]
 pub struct Entry {
     /// An [`EntryType`].
     #[prost(enumeration = "EntryType", tag = "1")]
@@ -126,6 +127,7 @@ pub struct SnapshotMetadata {
 
 /// A state snapshot that replaces a prefix of the log.
 #[derive(Clone, PartialEq, Eq, Hash, Prost)]
+#[prost(skip_debug)]
 pub struct Snapshot {
     /// The application's data.
     #[prost(bytes = "bytes", tag = "1")]
@@ -133,6 +135,20 @@ pub struct Snapshot {
     /// Raft's metadata.
     #[prost(message, optional, tag = "2")]
     pub metadata: Option<SnapshotMetadata>,
+}
+
+// raft-rs logs whole messages. Their data is users' values or, in PD, etcd values with credentials.
+impl std::fmt::Debug for Entry {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Entry { entry_type, term, index, data, .. } = self;
+        write!(out, "Entry {{ entry_type: {entry_type}, term: {term}, index: {index}, data: {} bytes }}", data.len())
+    }
+}
+
+impl std::fmt::Debug for Snapshot {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "Snapshot {{ metadata: {:?}, data: {} bytes }}", self.metadata, self.data.len())
+    }
 }
 
 /// A Raft message.

@@ -9,7 +9,7 @@ use mvcc::raw::{RawMode, RawReader};
 use mvcc::txn::TimeStamp;
 use proto::backup::{BackupMode, BackupRequest, ClusterIdError, CompressionType};
 use proto::kvrpcpb::{ApiVersion, Context, KeyRange};
-use shard::{RegionError, hex};
+use shard::RegionError;
 
 use super::error::BackupError;
 use super::workers::bucket;
@@ -73,7 +73,9 @@ fn ranges(request: &BackupRequest) -> Result<Vec<KeyRange>, BackupError> {
     let whole = || vec![KeyRange { start_key: request.start_key.clone(), end_key: request.end_key.clone() }];
     let ranges = if request.sub_ranges.is_empty() { whole() } else { request.sub_ranges.clone() };
     match ranges.iter().find(|range| !range.end_key.is_empty() && range.start_key > range.end_key) {
-        Some(range) => Err(invalid(format!("the range from {} ends before it starts", hex(&range.start_key)))),
+        Some(range) => {
+            Err(invalid(format!("the range from {} ends before it starts", base::redact::Quoted(&range.start_key))))
+        }
         None => Ok(ranges),
     }
 }

@@ -46,7 +46,8 @@ impl Request {
     /// Records a wait for `lock`, which belongs to the transaction `start_ts`, from `since` until now.
     pub(crate) fn record_lock_wait(&mut self, lock: &kvrpcpb::LockInfo, start_ts: u64, since: Instant) {
         self.tracker.record_wait(Stage::LockWait, since);
-        let copy = |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]);
+        let shown_bytes = if base::redact::is_enabled() { 0 } else { KEY_BYTES_MAX };
+        let copy = |key: &[u8]| Bytes::copy_from_slice(&key[..key.len().min(shown_bytes)]);
         let holder = corepb::LockHolder { start_ts, key: copy(&lock.key), primary: copy(&lock.primary_lock) };
         self.awaited_lock = Some(Box::new(holder));
     }

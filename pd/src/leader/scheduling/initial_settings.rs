@@ -17,7 +17,7 @@ pub(super) fn apply(items: &[(String, Value)], scheduling: &Scheduling, state: &
         state.put_settings(scheduling.encode(&settings));
     } else if !changed.is_empty() {
         tracing::warn!(
-            keys = changed.join(" "),
+            settings = changed.join(" "),
             "the cluster's stored settings override the configuration file; change them with `basalt ctl config set`"
         );
     }
