@@ -55,4 +55,4 @@ step "build the Go clients" build_clients
 [ "${1:-}" != build ] || exit 0
 step "checkers of make faults" test_fault_checkers
 build_basalt
-step "interop tests" wire_tests interop_pd:: interop_client_go:: --run-ignored only
+step "interop tests" wire_tests interop_pd:: interop_client_go:: authorization::client_go:: --run-ignored only

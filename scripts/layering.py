@@ -16,8 +16,9 @@ from typing import Any
 ALLOWED: dict[str, set[str]] = {
     "base": set(),
     "proto": {"base"},
+    "auth": {"base", "proto"},
     "executor": {"base"},
-    "net": {"base", "proto", "executor"},
+    "net": {"base", "proto", "auth", "executor"},
     "diagnostics": {"proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
@@ -34,6 +35,7 @@ ALLOWED: dict[str, set[str]] = {
     "service": {
         "base",
         "proto",
+        "auth",
         "executor",
         "net",
         "mvcc",
@@ -47,6 +49,7 @@ ALLOWED: dict[str, set[str]] = {
     "server": {
         "base",
         "proto",
+        "auth",
         "executor",
         "net",
         "diagnostics",
@@ -60,8 +63,8 @@ ALLOWED: dict[str, set[str]] = {
         "shard",
         "service",
     },
-    "pd-core": {"base", "proto", "raftstore"},
-    "pd": {"base", "proto", "executor", "net", "diagnostics", "raftstore", "pd-client", "pd-core"},
+    "pd-core": {"base", "proto", "auth", "raftstore"},
+    "pd": {"base", "proto", "auth", "executor", "net", "diagnostics", "raftstore", "pd-client", "pd-core"},
 }
 # Third-party crates that only these crates may import, except as dev-dependencies.
 OWNERS = {
@@ -85,7 +88,7 @@ MODULE_ORDER = {
     "pd": "clock metrics signal slices storage config error leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc log_backup",
     "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
-    "log_backup drain upgrade log_repair survey status control dispatch shutdown startup core_main",
+    "log_backup drain upgrade log_repair survey status control lock_resolver dispatch shutdown startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }
@@ -104,7 +107,7 @@ FORBIDDEN = re.compile(
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
 OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
-PURE_CRATES = ("base", "mvcc", "cdc", "raftstore", "coprocessor", "pd/core")
+PURE_CRATES = ("base", "auth", "mvcc", "cdc", "raftstore", "coprocessor", "pd/core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
 # the Raft loop or before it starts, that replace a range themselves, or that change no data based on what they read.
 UNPLANNED = {

@@ -44,7 +44,9 @@ impl LogLevel {
             LogLevel::Warn => LevelFilter::WARN,
             LogLevel::Error => LevelFilter::ERROR,
         };
-        EnvFilter::default().add_directive(level.into())
+        let filter = EnvFilter::default().add_directive(level.into());
+        // No level silences the audit log.
+        if level < LevelFilter::INFO { filter.add_directive(audit_directive()) } else { filter }
     }
 }
 
@@ -86,7 +88,8 @@ impl LogFilter {
 
     /// Returns the filter in the syntax of `BASALT_LOG`.
     pub(crate) fn current(&self) -> String {
-        self.0.with_current(ToString::to_string).unwrap_or_default()
+        let filter = self.0.with_current(ToString::to_string).unwrap_or_default();
+        filter.replace(&format!("{},", audit_directive()), "")
     }
 
     /// Replaces the filter by one level for all modules.
@@ -128,6 +131,10 @@ pub(crate) fn run_logged(settings: &LogSettings, server: impl FnOnce(LogFilter) 
             tracing::error!(reason = crate::error_chain(error), "exiting");
         }
     })
+}
+
+fn audit_directive() -> tracing_subscriber::filter::Directive {
+    format!("{}=info", net::AUDIT_TARGET).parse().expect("a target and a level")
 }
 
 fn filter_or(level: LogLevel) -> EnvFilter {

@@ -57,6 +57,9 @@ impl From<Status> for Failure {
 impl From<errorpb::Error> for Failure {
     fn from(mut error: errorpb::Error) -> Failure {
         let message = std::mem::take(&mut error.message);
+        if message.starts_with("permission denied") {
+            return Failure::Permanent(message);
+        }
         let is_unknown = error == errorpb::Error::default() || error.disk_full.is_some();
         if is_unknown { Failure::Unknown(message) } else { Failure::Transient(message) }
     }

@@ -1,7 +1,9 @@
 //! Server and channel configuration.
 
+use crate::guard::Authorizer;
 use crate::tls::Tls;
 use proto::rpc::Metadata;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The metadata that holds a client's user agent; see [`ServerConfig::passes_user_agent`].
@@ -107,6 +109,9 @@ pub struct ServerConfig {
     pub http1_idle_timeout: Duration,
     /// If set, the server accepts only mutual TLS. Otherwise it accepts only plaintext. Default: `None`.
     pub tls: Option<Tls>,
+    /// If set, each gRPC call must pass its rule, and so must each request to a [`guarded_http`](crate::guarded_http())
+    /// handler. It needs `tls`. Default: `None`.
+    pub authorizer: Option<Arc<Authorizer>>,
 }
 
 /// Configuration of a [`Channel`](crate::Channel).

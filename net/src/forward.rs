@@ -1,6 +1,7 @@
 //! Request forwarding. A client that cannot reach a server sends its calls to a proxy, and names the target in their
 //! metadata.
 
+use crate::guard::{Caller, USER_KEY};
 use proto::rpc::{CallContext, Metadata, RawInbound, RawOutbound, Shape, Status, Streams};
 use std::collections::BTreeSet;
 use std::future::{pending, poll_fn};
@@ -27,11 +28,17 @@ impl MethodPaths {
 }
 
 /// Returns the context for a forwarded call. It omits the metadata key `name`, so that the call is not forwarded again.
+///
+/// It names the caller even if authorization is off here, because the target would otherwise serve it as this node.
 pub fn forwarded_context(cx: &CallContext, name: &str) -> CallContext {
     let mut metadata = Metadata::new();
-    let others = cx.metadata.iter().filter(|(other, _)| *other != name);
+    let others = cx.metadata.iter().filter(|(other, _)| *other != name && *other != USER_KEY);
     others.for_each(|(name, value)| metadata.push(name, value));
-    CallContext { metadata, peer: None, deadline: cx.deadline }
+    let mut forwarded = CallContext { metadata, deadline: cx.deadline, ..CallContext::default() };
+    if let Some(caller) = Caller::of(cx) {
+        caller.delegate(&mut forwarded);
+    }
+    forwarded
 }
 
 /// Relays a stream's requests to the target server and its responses back, until the target finishes the call.

@@ -25,6 +25,8 @@ mod forward;
 // Public for the fuzz targets only.
 #[doc(hidden)]
 pub mod grpc;
+mod guard;
+mod guarded_http;
 mod health;
 mod memory;
 mod metrics;
@@ -38,9 +40,12 @@ pub use config::{ChannelConfig, ServerConfig, USER_AGENT_KEY};
 pub use exposition::encode_metrics;
 pub use fetch::fetch;
 pub use forward::{MethodPaths, forwarded_context, relay};
+pub use guard::{AUDIT_TARGET, AUTHORIZATION_METRICS, Authorizer, Caller, Refusal};
+pub use guarded_http::guarded_http;
 pub use health::{Health, Serving};
 pub use memory::SMALL_WINDOW;
 pub use metrics::NetMetrics;
 pub use server::plain::{HttpHandler, HttpRequest, HttpResponse};
 pub use server::{Router, Server, call_arrival};
+pub use tls::user_of_certificate;
 pub use tls::{Reload, ReloadCounts, TLS_RELOAD_METRICS, Tls, TlsConfig, TlsError};

@@ -61,6 +61,18 @@ impl PdClient {
         Ok(self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.pop())
     }
 
+    /// Like [`etcd_get`](Self::etcd_get) for frequent polls: a failure starts no search for the leader, which would make
+    /// the store report all its regions. With `keys_only`, the value is left out.
+    pub async fn etcd_poll(&self, key: &'static str, keys_only: bool) -> Result<Option<KeyValue>, PdClientError> {
+        let request = RangeRequest { key: key.into(), keys_only, ..Default::default() };
+        let call = async {
+            let etcd = KvClient::new(self.0.members.route().await?.channel.clone());
+            Ok(etcd.range(self.0.call_context(), &request).await?.kvs.pop())
+        };
+        let timed_out = |_| Err(Status::deadline_exceeded("PD did not respond in time").into());
+        executor::timeout(self.0.call_timeout(), call).await.unwrap_or_else(timed_out)
+    }
+
     /// Sets a key, or deletes it if `value` is `None`, provided that it was last changed at `revision` (0 if it is
     /// absent). Returns whether it was. The call is not retried.
     pub async fn etcd_swap(&self, key: &Bytes, revision: i64, value: Option<Bytes>) -> Result<bool, PdClientError> {

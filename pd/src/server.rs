@@ -83,6 +83,7 @@ impl PdServer {
         let router = member.routes(Router::new().add(health.service()));
         let metrics = Rc::new(NetMetrics::default());
         let http_handler = Rc::new(RestHandler { member: Rc::clone(&member), net: Rc::clone(&metrics) });
+        let http_handler = net::guarded_http(auth::table::Port::Pd, http_handler);
         let server_config = net::ServerConfig { passes_user_agent: true, ..server_config };
         let server = Server::new(Rc::new(router), Some(http_handler), server_config, Rc::clone(&metrics));
         let serve = |listener| executor::spawn_local(Class::Foreground, accept(listener, server.clone()));

@@ -95,6 +95,10 @@ async fn run_shards(
     if let Some(coordinator) = &coordinator {
         coordinator.attach(host.clone());
     }
+    let policy_follower =
+        coordinator.clone().zip(node.config.server.authorizer.clone()).map(|(coordinator, authorizer)| {
+            executor::spawn_local(Class::Foreground, crate::pd::policy::follow(coordinator, authorizer))
+        });
     node.to_coordinator.send(FromCore::Started).await.map_err(|_| NodeError::Stopped)?;
     executor::shutdown_signal().await;
     splitter.cancel();
@@ -109,6 +113,7 @@ async fn run_shards(
     shutdown::drain(node, core, &dispatcher, &mut commands).await;
     ticker.cancel();
     counter.cancel();
+    policy_follower.into_iter().for_each(executor::Task::cancel);
     dispatcher.max_ts_sync.cancel();
     for shard in host.shards() {
         shard::close(&shard).await;

@@ -41,6 +41,7 @@ pub(crate) fn start(
     mailbox: MailboxReceiver<CoreMessage>,
 ) -> Dispatcher {
     let service = TikvService::new(host.clone(), &node.config.shard);
+    service.set_lock_resolver(crate::lock_resolver::Resolver::new(node, host));
     let max_ts_sync = executor::spawn_local(Class::Foreground, service.clone().keep_max_ts_synced());
     let health = net::Health::new();
     let deadlock = DeadlockService::new(Rc::new(DeadlockHandle(host.clone())));

@@ -13,6 +13,7 @@
 //! | `compare` | compares replicas in the background, and rebuilds one that differs |
 //! | `unsafe_recovery`, `log_repair`, `survey` | recovery from a lost quorum, a corrupt Raft log, or a lost PD |
 //! | `log_backup` | runs the log backup task: flushes, checkpoints, gaps |
+//! | `lock_resolver` | resolves locks for users who may only read them |
 //! | `status` | the HTTP status port and `/metrics` |
 //! | `control`, `dispatch` | the messages to the coordinator, and those in a core's mailbox |
 //! | `shutdown`, `startup` | leader eviction and connection draining; the coordinator's main task |
@@ -29,6 +30,7 @@ mod drain;
 mod error;
 mod gc;
 mod ident;
+mod lock_resolver;
 mod log_backup;
 mod log_repair;
 mod node;

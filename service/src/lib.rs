@@ -28,5 +28,5 @@ mod types;
 pub use dispatch::ServiceHandle;
 pub use dispatch::forward::Forwarding;
 pub use dispatch::router::serve_remote;
-pub use state::TikvService;
 pub use state::health::heartbeat_slow_score;
+pub use state::{LockResolver, TikvService};

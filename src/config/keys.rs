@@ -307,6 +307,16 @@ keys! {
     /// Common names or DNS names that client certificates may have. An empty list admits every certificate of the CA.
     #[key("security.cert-allowed-cn", "list")]
     cert_allowed_cn: Vec<String> = Vec::new(),
+    /// `off`, `log` or `enforce`. With `enforce`, a client may do only what the roles of its certificate's common name
+    /// allow. `log` only logs what `enforce` would refuse. Both need mutual TLS.
+    #[key("security.authorization.mode", "choice")]
+    authorization_mode: auth::Mode = auth::Mode::Off,
+    /// Common names of the certificates of all nodes and PD members. They may do everything.
+    #[key("security.authorization.nodes", "list")]
+    authorization_nodes: Vec<String> = Vec::new(),
+    /// Common names that have the role `admin` whatever the policy says.
+    #[key("security.authorization.admins", "list")]
+    authorization_admins: Vec<String> = Vec::new(),
     /// `true` or `"on"` logs `?` for keys and values, and `"marker"` logs `‹HEX›`. Both hide keys in the web console.
     #[key("security.redact-info-log", "redaction")]
     redact_info_log: base::redact::Mode = base::redact::Mode::Off,

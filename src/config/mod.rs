@@ -4,6 +4,7 @@
 //! that a server starts from their files. Any other key is an error, and no key under `security` is ignored.
 
 mod address;
+mod authorization;
 mod connections;
 mod data_dir;
 mod effective;

@@ -31,6 +31,7 @@ impl Config {
         // A path need not be UTF-8, as a TOML value must.
         config.data_dir = args.data_dir.clone().unwrap_or(config.data_dir);
         config.pd_endpoints.retain(|endpoint| !endpoint.is_empty());
+        config.check_authorization()?;
         let warnings = config.warnings(&loader);
         loader.notes.warnings.extend(warnings);
         Ok((config, loader.notes))

@@ -97,7 +97,11 @@ impl Sizing {
             background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
             shard: shard_config(config, shards),
             log: LogConfig { sync, ..LogConfig::default() },
-            server: net::ServerConfig { gzip: config.grpc_compression == GrpcCompression::Gzip, ..Default::default() },
+            server: net::ServerConfig {
+                gzip: config.grpc_compression == GrpcCompression::Gzip,
+                authorizer: config.authorizer(),
+                ..Default::default()
+            },
             warnings,
         };
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));

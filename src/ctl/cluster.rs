@@ -77,7 +77,8 @@ impl Cluster {
     /// PD is unreachable or rejects the request. The error then carries PD's message.
     pub(super) async fn http(&self, request: &PdRequest) -> Result<Value> {
         let body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
-        let prefix = if request.path.starts_with("/pd/") { "" } else { "/pd/api/v1" };
+        let prefix =
+            if ["/pd/", "/basalt/"].iter().any(|root| request.path.starts_with(root)) { "" } else { "/pd/api/v1" };
         let path = format!("{prefix}{}", request.path);
         let request_line = (request.method, path.as_str());
         // A list of regions may have hundreds of megabytes.

@@ -1,6 +1,7 @@
 //! `basalt ctl`: accesses a running cluster as a client, administers PD with the commands of `pd-ctl`, and checks the
 //! Raft logs of a stopped node. All output goes through `console`.
 
+mod authorization;
 mod check_log;
 mod cluster;
 mod consistency;
@@ -72,6 +73,11 @@ enum CtlCommand {
         #[command(subcommand)]
         command: Option<KeyspaceCommand>,
     },
+    /// Show and change the users, roles and grants of authorization. Shows them by default.
+    Auth {
+        #[command(subcommand)]
+        command: Option<authorization::AuthCommand>,
+    },
     #[command(flatten)]
     Pd(PdCommand),
     /// Compare the replicas of a region by hashing their data at the same Raft entry. Fails if they differ.
@@ -110,8 +116,10 @@ struct ConsistencyArgs {
 /// The command is invalid, the cluster rejects it, or the cluster is unreachable.
 pub fn run(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<()> {
     let takes_keys = matches!(args.command, CtlCommand::Key(_));
+    let takes_keyspace =
+        matches!(&args.command, CtlCommand::Auth { command: Some(command) } if command.takes_keyspace());
     ensure!(
-        takes_keys || args.keys == KeyArgs::default(),
+        takes_keys || args.keys == KeyArgs::default() || (takes_keyspace && args.keys.sole_keyspace().is_some()),
         "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan, watch and split"
     );
     let outcome = executor::run_one(executor::IoChoice::Epoll, move || Box::pin(dispatch(args, command_line)));
@@ -137,6 +145,10 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::Key(command) => Box::pin(keys::run(command, &args.keys, &connect().await?, console)).await,
         CtlCommand::Keyspace { command } => {
             keyspaces::run(command.unwrap_or(KeyspaceCommand::List), &connect().await?, console).await
+        }
+        CtlCommand::Auth { command } => {
+            let command = command.unwrap_or(authorization::AuthCommand::Show);
+            authorization::run(command, args.keys.sole_keyspace(), &connect().await?, console).await
         }
         // `region` is `None` with `--all`.
         CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region, console).await,

@@ -11,9 +11,11 @@
 use super::connection::{CloseReason, Connection};
 use super::lifecycle::Phase;
 use super::reserve::Provisional;
+use super::shared::Client;
 use super::sniff::{Sniffed, sniff};
 use super::{OpenConnection, Server};
 use crate::acceptor::ConnectionGuard;
+use crate::guard::Caller;
 use crate::metrics::{add, sub};
 use crate::server::http1;
 use crate::tls::{Tls, TlsStream};
@@ -90,14 +92,16 @@ impl Server {
             // Boxed, so that the large TLS future does not enlarge the tasks of plaintext servers.
             (Sniffed::Tls(bytes), Some(tls)) => {
                 if let Some((stream, first)) = Box::pin(self.accept_tls(stream, bytes, tls, peer, deadline)).await {
-                    Box::pin(self.serve_http(stream, first, peer, admission)).await;
+                    let name = stream.peer_name().unwrap_or_default();
+                    let caller = Some(Caller::new(&name, peer, shared.config.authorizer.clone()));
+                    Box::pin(self.serve_http(stream, first, Client { peer, caller }, admission)).await;
                 }
             }
             (Sniffed::Tls(_), None) => {
                 self.record_tls_refusal(peer, &"the client uses TLS, but no certificates are configured")
             }
             (_, Some(_)) => self.record_tls_refusal(peer, &"client rejected: it does not speak TLS, which is required"),
-            (first, None) => self.serve_http(stream, first, peer, admission).await,
+            (first, None) => self.serve_http(stream, first, Client { peer, caller: None }, admission).await,
         }
     }
 
@@ -140,14 +144,14 @@ impl Server {
         }
     }
 
-    async fn serve_http<S>(&self, stream: S, first: Sniffed, peer: Option<SocketAddr>, admission: Admission)
+    async fn serve_http<S>(&self, stream: S, first: Sniffed, client: Client, admission: Admission)
     where
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
         let (config, lifecycle) = (&self.shared.config, &self.shared.lifecycle);
         match first {
             Sniffed::Http2(bytes) => {
-                let connection = Connection::new(stream, bytes, peer, admission.guard, &self.shared);
+                let connection = Connection::new(stream, bytes, client, admission.guard, &self.shared);
                 admission.provisional.into_iter().for_each(|provisional| connection.restrict(provisional));
                 let socket = connection.socket();
                 let reason = connection.await;
@@ -160,7 +164,7 @@ impl Server {
             }
             Sniffed::Http1(bytes) => {
                 if let Some(handler) = &self.shared.http {
-                    let serving = http1::serve(stream, bytes, peer, &**handler, &self.shared);
+                    let serving = http1::serve(stream, bytes, client, &**handler, &self.shared);
                     lifecycle.run_until(Phase::Closing, serving).await;
                 }
             }

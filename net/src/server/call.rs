@@ -172,7 +172,8 @@ impl Call {
         {
             metadata.push(crate::USER_AGENT_KEY, agent.as_bytes());
         }
-        let context = CallContext { deadline, metadata, peer: shared.peer };
+        let caller = shared.client.caller.clone().map(crate::Caller::erased);
+        let context = CallContext { deadline, metadata, peer: shared.client.peer, caller };
         let mut reader = Reader::new(body, encoding, shape, shared);
         let stage = if shape == Shape::Unary {
             Stage::Collect(Collect {

@@ -7,7 +7,7 @@ use super::arrival::Arrivals;
 use super::call::Call;
 use super::call_set::CallSet;
 use super::lifecycle::Phase as ServerPhase;
-use super::shared::{ConnectionShared, CoreShared};
+use super::shared::{Client, ConnectionShared, CoreShared};
 use super::waker::ConnectionWaker;
 use super::window::{DEFAULT_WINDOW_BYTES, WindowStep, WindowTuner};
 use crate::acceptor::ConnectionGuard;
@@ -21,7 +21,6 @@ use executor::Sleep;
 use executor::io::{AsyncRead, AsyncWrite};
 use h2::server::Handshake;
 use h2::{Ping, PingPong, Reason};
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -101,7 +100,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub(crate) fn new(
         io: S,
         sniffed: Bytes,
-        peer: Option<SocketAddr>,
+        client: Client,
         guard: Option<ConnectionGuard>,
         core: &Rc<CoreShared>,
     ) -> Connection<S> {
@@ -112,7 +111,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if executor::io_kind() == executor::IoKind::Uring {
             socket.bypass_buffer();
         }
-        let shared = ConnectionShared::new(core, memory, peer);
+        let shared = ConnectionShared::new(core, memory, client);
         let waker = Arc::new(ConnectionWaker::default());
         core.register(&waker);
         let now = shared.now.get();

@@ -52,6 +52,8 @@ impl Server {
         config: ServerConfig,
         metrics: Rc<NetMetrics>,
     ) -> Server {
+        assert!(config.authorizer.is_none() || config.tls.is_some(), "authorization needs TLS");
+        let router = if config.authorizer.is_some() { Rc::new(router.guarded()) } else { router };
         let memory = CoreMemory::new(&config, Rc::clone(&metrics));
         Server {
             shared: Rc::new(CoreShared {

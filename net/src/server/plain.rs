@@ -1,13 +1,16 @@
 //! Plain HTTP, as opposed to gRPC: the handler's interface, and the limits that HTTP/1.1 and HTTP/2 share.
 
+use crate::guard::Caller;
 use crate::memory::BodyCharge;
 use crate::server::CoreShared;
+use crate::server::shared::Client;
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use proto::rpc::LocalFuture;
 use std::net::SocketAddr;
+use std::rc::Rc;
 
 /// Maximum size of a request line and its headers.
 pub(crate) const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -29,6 +32,8 @@ pub struct HttpRequest {
     pub body: Bytes,
     /// The client's address.
     pub peer: Option<SocketAddr>,
+    /// The client, under TLS.
+    pub caller: Option<Rc<Caller>>,
 }
 
 impl HttpRequest {
@@ -131,14 +136,15 @@ impl BodyBuffer {
     }
 
     /// Returns the complete request, and the charge to hold while its handler runs.
-    pub(crate) fn into_request(self, head: &Parts, peer: Option<SocketAddr>) -> (HttpRequest, BodyCharge) {
+    pub(crate) fn into_request(self, head: &Parts, client: &Client) -> (HttpRequest, BodyCharge) {
         let request = HttpRequest {
             method: if head.method == Method::HEAD { "GET" } else { head.method.as_str() }.to_owned(),
             path: head.uri.path().to_owned(),
             query: head.uri.query().unwrap_or_default().to_owned(),
             headers: head.headers.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec())).collect(),
             body: self.bytes.freeze(),
-            peer,
+            peer: client.peer,
+            caller: client.caller.clone(),
         };
         (request, self.charge)
     }

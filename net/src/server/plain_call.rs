@@ -34,7 +34,7 @@ impl PlainCall {
     pub(super) async fn serve(mut self, stream: RecvStream, handler: Rc<dyn HttpHandler>) {
         let body = executor::timeout(self.shared.config().half_sent_timeout, self.read_body(stream)).await;
         let (request, _charge) = match body.unwrap_or(Err(Rejection::TIMED_OUT)) {
-            Ok(body) => body.into_request(&self.head, self.shared.peer),
+            Ok(body) => body.into_request(&self.head, &self.shared.client),
             Err(rejection) => return self.finish(rejection.response()),
         };
         let Some(_slot) = poll_fn(|cx| self.poll_slot(cx)).await else { return };

@@ -1,5 +1,6 @@
 //! Routes a request path to its service.
 
+use crate::guard::Guarded;
 use proto::rpc::{Service, Shape, Status};
 use std::rc::Rc;
 
@@ -22,6 +23,12 @@ impl Router {
         self.services.retain(|other| other.name() != service.name());
         self.services.push(service);
         self
+    }
+
+    /// Returns a router with each service behind the rules of its methods.
+    pub(crate) fn guarded(&self) -> Router {
+        let guard = |service: &Rc<dyn Service>| Rc::new(Guarded(Rc::clone(service))) as Rc<dyn Service>;
+        Router { services: self.services.iter().map(guard).collect() }
     }
 
     /// Returns the service, method name and shape for a path such as `/tikvpb.Tikv/RawGet`.

@@ -1,6 +1,7 @@
 //! State shared by the connections of a core, and by the calls of a connection.
 
 use crate::config::ServerConfig;
+use crate::guard::Caller;
 use crate::memory::{ConnectionMemory, CoreMemory};
 use crate::metrics::{NetMetrics, add, sub};
 use crate::server::plain::HttpHandler;
@@ -58,11 +59,19 @@ impl CoreShared {
     }
 }
 
+/// The other end of a connection.
+#[derive(Clone, Default)]
+pub(crate) struct Client {
+    pub(crate) peer: Option<SocketAddr>,
+    /// Set under TLS.
+    pub(crate) caller: Option<Rc<Caller>>,
+}
+
 /// State shared by the calls of a connection.
 pub(crate) struct ConnectionShared {
     pub(crate) core: Rc<CoreShared>,
     pub(crate) memory: Rc<ConnectionMemory>,
-    pub(crate) peer: Option<SocketAddr>,
+    pub(crate) client: Client,
     /// The start time of the current pass, which is one poll of the connection's task.
     pub(crate) now: Cell<Instant>,
     /// The earliest deadline among the calls.
@@ -77,11 +86,11 @@ pub(crate) struct ConnectionShared {
 }
 
 impl ConnectionShared {
-    pub(crate) fn new(core: &Rc<CoreShared>, memory: Rc<ConnectionMemory>, peer: Option<SocketAddr>) -> Rc<Self> {
+    pub(crate) fn new(core: &Rc<CoreShared>, memory: Rc<ConnectionMemory>, client: Client) -> Rc<Self> {
         Rc::new(ConnectionShared {
             core: Rc::clone(core),
             memory,
-            peer,
+            client,
             now: Cell::new(executor::now()),
             next_deadline: Cell::new(None),
             finished_calls: Cell::new(0),

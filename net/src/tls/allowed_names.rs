@@ -62,7 +62,7 @@ fn names(certificate: &[u8]) -> Option<Vec<String>> {
 }
 
 /// Decodes an attribute in one of RFC 5280's unambiguous string encodings.
-fn text(value: &Any) -> Option<String> {
+pub(super) fn text(value: &Any) -> Option<String> {
     let utf8 = value.decode_as::<Utf8StringRef<'_>>().map(|text| text.to_string());
     let printable = || value.decode_as::<PrintableStringRef<'_>>().map(|text| text.to_string());
     let ia5 = || value.decode_as::<Ia5StringRef<'_>>().map(|text| text.to_string());

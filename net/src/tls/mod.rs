@@ -16,10 +16,12 @@
 //! This module uses only the executor's clock, and never logs a key.
 
 mod allowed_names;
+mod common_name;
 mod config;
 mod reload;
 mod stream;
 
+pub use common_name::user_of_certificate;
 pub(crate) use config::Alpn;
 pub use config::{TlsConfig, TlsError};
 pub use reload::{Reload, ReloadCounts, TLS_RELOAD_METRICS, Tls};

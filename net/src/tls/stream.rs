@@ -69,6 +69,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         poll_fn(|cx| self.poll_handshake(cx)).await
     }
 
+    /// Returns the common name of the peer's verified certificate, if that has exactly one.
+    pub(crate) fn peer_name(&self) -> Option<String> {
+        super::common_name::common_name(self.session.peer_certificates()?.first()?)
+    }
+
     /// Returns the underlying stream.
     pub(crate) fn io_mut(&mut self) -> &mut S {
         &mut self.io

@@ -24,7 +24,7 @@ fn context(pairs: &[(&str, &str)], timeout: Option<Duration>) -> CallContext {
     for (name, value) in pairs {
         metadata.push(name, *value);
     }
-    CallContext { metadata, deadline: timeout.map(|timeout| executor::now() + timeout), peer: None }
+    CallContext { metadata, deadline: timeout.map(|timeout| executor::now() + timeout), ..CallContext::default() }
 }
 
 async fn echo(channel: &Channel, message: impl Into<Bytes>) -> Result<Bytes, Status> {

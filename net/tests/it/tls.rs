@@ -77,7 +77,7 @@ fn secure_channel(address: &str, tls: Tls) -> Channel {
 }
 
 async fn echo(channel: &Channel, message: impl Into<Bytes>) -> Result<Bytes, Status> {
-    let cx = CallContext { metadata: Metadata::new(), deadline: None, peer: None };
+    let cx = CallContext { metadata: Metadata::new(), ..CallContext::default() };
     channel.unary("/test.Test/Echo", cx, message.into()).await
 }
 

@@ -1,6 +1,8 @@
 //! etcd's Lease service. A key attached to a lease is deleted when the lease expires.
 
 use super::etcd::{EtcdHandler, lease_not_found};
+use auth::Access;
+use bytes::Bytes;
 use pd_core::state::State;
 use proto::etcdserverpb::*;
 use proto::rpc::{CallContext, Status};
@@ -38,10 +40,18 @@ impl Lease for EtcdHandler {
         Ok(LeaseGrantResponse { header: self.header(revision), id, ttl, error: String::new() })
     }
 
-    async fn lease_revoke(&self, _: CallContext, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Status> {
+    async fn lease_revoke(&self, cx: CallContext, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Status> {
         self.0.check_serving()?;
-        let command = |state: &mut State| (state.revoke_lease(request.id), state.space().revision());
-        let (revoked, revision) = self.0.write(command).await?;
+        let command = |state: &mut State| {
+            check_keys(
+                &cx,
+                "etcdserverpb.Lease/LeaseRevoke",
+                Access::ReadWrite,
+                state.space().keys_of_lease(request.id),
+            )?;
+            Ok::<_, Status>((state.revoke_lease(request.id), state.space().revision()))
+        };
+        let (revoked, revision) = self.0.write(command).await??;
         if !revoked {
             return Err(lease_not_found());
         }
@@ -50,14 +60,15 @@ impl Lease for EtcdHandler {
 
     async fn lease_time_to_live(
         &self,
-        _: CallContext,
+        cx: CallContext,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
         self.0.check_serving()?;
         let id = request.id;
         let remaining = self.0.leases().time_to_live(id, executor::now());
         let attached = |state: &State| state.space().keys_of_lease(id).filter(|_| request.keys).cloned().collect();
-        let keys = self.0.read(attached).await?;
+        let keys: Vec<Bytes> = self.0.read(attached).await?;
+        check_keys(&cx, "etcdserverpb.Lease/LeaseTimeToLive", Access::Read, keys.iter())?;
         let header = self.header(self.0.proposals.committed_revision());
         let Some((ttl, granted_ttl)) = remaining else {
             return Ok(LeaseTimeToLiveResponse { header, id, ttl: -1, ..LeaseTimeToLiveResponse::default() });
@@ -71,4 +82,15 @@ impl Lease for EtcdHandler {
         self.0.proposals.wait_committed().await?;
         Ok(LeaseLeasesResponse { header: self.header(self.0.proposals.committed_revision()), leases })
     }
+}
+
+/// Authorizes the access to the keys of a lease. A lease has no owner, so its id proves nothing.
+fn check_keys<'a>(
+    cx: &CallContext,
+    call: &str,
+    access: Access,
+    mut keys: impl Iterator<Item = &'a Bytes>,
+) -> Result<(), Status> {
+    let Some(caller) = net::Caller::restricted(cx) else { return Ok(()) };
+    Ok(caller.check(&call, |rights| keys.try_for_each(|key| rights.check_etcd(access, key, b"")))?)
 }

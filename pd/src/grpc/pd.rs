@@ -82,6 +82,18 @@ impl Pd for PdHandler {
         store_heartbeat(&self.0, request).await
     }
 
+    async fn scatter_region(
+        &self,
+        cx: CallContext,
+        request: ScatterRegionRequest,
+    ) -> Result<ScatterRegionResponse, Status> {
+        self.0.check_request(request.header.as_ref())?;
+        if let Some(header) = self.0.not_bootstrapped_header() {
+            return Ok(ScatterRegionResponse { header: Some(header), ..ScatterRegionResponse::default() });
+        }
+        pd_operators::scatter_region(&self.0, &cx, request).await
+    }
+
     async fn tso(
         &self,
         _: CallContext,
@@ -162,7 +174,6 @@ impl Pd for PdHandler {
         pd_regions::report_batch_split: ReportBatchSplitRequest => ReportBatchSplitResponse;
         pd_stores::get_cluster_config: GetClusterConfigRequest => GetClusterConfigResponse;
         pd_stores::put_cluster_config: PutClusterConfigRequest => PutClusterConfigResponse;
-        pd_operators::scatter_region: ScatterRegionRequest => ScatterRegionResponse;
         pd_operators::split_regions: SplitRegionsRequest => SplitRegionsResponse;
         pd_operators::split_and_scatter_regions: SplitAndScatterRegionsRequest => SplitAndScatterRegionsResponse;
         pd_operators::get_operator: GetOperatorRequest => GetOperatorResponse;

@@ -9,6 +9,7 @@ use proto::rpc::Status;
 
 pub(super) async fn scatter_region(
     leader_state: &LeaderState,
+    cx: &proto::rpc::CallContext,
     request: ScatterRegionRequest,
 ) -> Result<ScatterRegionResponse, Status> {
     let mut ids = request.regions_id;
@@ -20,6 +21,13 @@ pub(super) async fn scatter_region(
             return Ok(ScatterRegionResponse { header, ..ScatterRegionResponse::default() });
         }
         ids.push(single);
+    }
+    if let Some(caller) = net::Caller::restricted(cx) {
+        let tree = leader_state.regions.tree();
+        let mut regions = ids.iter().filter_map(|id| tree.by_id(*id));
+        caller.check(&"pdpb.PD/ScatterRegion", |rights| {
+            regions.try_for_each(|region| rights.check_scatter(&region.meta.start_key, &region.meta.end_key))
+        })?;
     }
     let ScatterResult { percentage, failed } =
         scatter_regions(leader_state, &ids, &request.group, request.retry_limit).await?;

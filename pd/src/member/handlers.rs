@@ -166,8 +166,12 @@ impl Members for MembersHandler {
             headers: Vec::new(),
             body: call.body,
             peer: cx.peer,
+            caller: net::Caller::of(&cx),
         };
-        let response = super::http::handle_locally(&self.0, &request).await;
+        // The sender's policy may be older, or its authorization off.
+        let handler =
+            net::guarded_http(auth::table::Port::Pd, Rc::new(super::http::ForwardedHandler(Rc::clone(&self.0))));
+        let response = handler.handle(request).await;
         Ok(ForwardedHttpResponse {
             status: response.status.into(),
             content_type: response.content_type,

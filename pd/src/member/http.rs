@@ -43,6 +43,16 @@ impl HttpHandler for RestHandler {
     }
 }
 
+/// Handles the requests that another member has forwarded.
+pub(super) struct ForwardedHandler(pub(super) Rc<Member>);
+
+impl HttpHandler for ForwardedHandler {
+    fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
+        let member = Rc::clone(&self.0);
+        Box::pin(async move { handle_locally(&member, &request).await })
+    }
+}
+
 /// Returns whether every member serves this request without forwarding it.
 fn is_local(request: &HttpRequest) -> bool {
     let path = request.path.trim_end_matches('/');
@@ -63,7 +73,8 @@ async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -
         query: request.query.clone(),
         body: request.body.clone(),
     };
-    let cx = CallContext::with_deadline(executor::now() + FORWARD_TIMEOUT);
+    let mut cx = CallContext::with_deadline(executor::now() + FORWARD_TIMEOUT);
+    request.caller.iter().for_each(|caller| caller.delegate(&mut cx));
     match MembersClient::new(channel).http(cx, &forwarded).await {
         Ok(response) => {
             let status = u16::try_from(response.status).unwrap_or(500);
@@ -77,7 +88,7 @@ async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -
 }
 
 /// Handles a request on this member. Paths that need the leader fail on a follower.
-pub(super) async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpResponse {
+async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpResponse {
     if member.is_stopping() {
         return HttpResponse::text(503, "server not started");
     }

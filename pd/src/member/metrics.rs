@@ -19,6 +19,7 @@ use pd_core::region_tree::StoreTotals;
 const EXECUTOR: Table<CoreMetrics> = CoreMetrics::TABLE.with("pd_core_", &[]);
 const NET: Table<NetMetrics> = NetMetrics::TABLE.with("pd_net_", &[]);
 const RELOADS: Table<ReloadCounts> = net::TLS_RELOAD_METRICS.with("pd_net_", &[]);
+const AUTHORIZATION: Table<net::Authorizer> = net::AUTHORIZATION_METRICS.with("pd_authorization_", &[]);
 
 base::metrics! {
     const RAFT("pd_", []) = |node: Node| {
@@ -127,7 +128,7 @@ fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
 
 /// Returns the declarations of the metrics that every member exports, and of those that only the leader exports.
 pub fn metric_families() -> [Vec<Family>; 2] {
-    let member = [PdMetrics::TABLE.describe(), RAFT.describe()];
+    let member = [PdMetrics::TABLE.describe(), RAFT.describe(), AUTHORIZATION.describe()];
     let process = [EXECUTOR.describe(), NET.describe(), RELOADS.describe(), PROCESS.describe()];
     let leader = [LEADER.describe(), REQUESTS.describe(), REGIONS.describe(), STORE.describe()];
     [[member.concat(), process.concat()].concat(), leader.concat()]
@@ -140,6 +141,7 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(EXECUTOR.read(&executor::metrics(), &[]));
     families.extend(NET.read(net, &[]));
     families.extend(RELOADS.read(&reloads, &[]));
+    families.extend(member.config.server.authorizer.iter().flat_map(|authorizer| AUTHORIZATION.read(authorizer, &[])));
     families.extend(PROCESS.read(&(), &[]));
     families.extend(member.serving_term().iter().flat_map(|term| read_leader(&term.leader_state)));
     families.extend(member.serving_term().iter().flat_map(|term| REQUESTS.read(&term.requests, &[])));

@@ -95,6 +95,8 @@ pub(crate) struct Member {
     /// Raised when the leader, the membership or the serving state changes, or a conf change completes.
     changed: Signal,
     progress: etcd::Progress,
+    /// The revision of the authorization policy in force, which is 0 for the empty one.
+    policy_revision: Cell<Option<i64>>,
 }
 
 impl Member {
@@ -126,6 +128,7 @@ impl Member {
             stalled: Cell::new(false),
             changed: Signal::default(),
             progress: etcd::Progress::new(),
+            policy_revision: Cell::new(None),
         }
     }
 
@@ -166,6 +169,18 @@ impl Member {
         *self.group.borrow_mut() = (node.membership_version(), group);
         drop(node);
         self.changed.raise();
+    }
+
+    /// Puts the applied authorization policy into force.
+    fn sync_policy(&self) {
+        let Some(authorizer) = &self.config.server.authorizer else { return };
+        let node = self.node.borrow();
+        let record = node.state().policy_record();
+        let revision = Some(record.map_or(0, |record| record.mod_revision));
+        // Without a cluster id, the member has yet to receive the state.
+        if node.state().cluster_id() != ClusterId(0) && self.policy_revision.replace(revision) != revision {
+            authorizer.load(record.map(|record| &record.value[..]));
+        }
     }
 
     /// Returns the cluster id, or 0 until the group has committed one.

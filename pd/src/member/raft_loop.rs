@@ -60,6 +60,7 @@ impl Member {
             self.handle_outputs(outputs);
             self.sync_membership();
             self.sync_cluster_id();
+            self.sync_policy();
             self.sync_term();
             self.report_stalls();
             self.publish_progress();

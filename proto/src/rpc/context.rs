@@ -1,6 +1,8 @@
 //! The deadline, metadata and peer address of a call.
 
+use std::any::Any;
 use std::net::SocketAddr;
+use std::rc::Rc;
 
 /// The context of a call. A client sets it, and a handler receives it.
 #[derive(Clone, Debug, Default)]
@@ -11,6 +13,8 @@ pub struct CallContext {
     pub metadata: Metadata,
     /// The client's address. `None` on a client, and for a call that did not arrive on a socket.
     pub peer: Option<SocketAddr>,
+    /// The transport's record of the authenticated client. `None` on a client, and without TLS.
+    pub caller: Option<Rc<dyn Any>>,
 }
 
 impl CallContext {

@@ -3,6 +3,7 @@
 pub(crate) mod heartbeat;
 pub(crate) mod keyspace_bounds;
 pub(crate) mod notices;
+pub(crate) mod policy;
 pub(crate) mod resolved_ts;
 pub(crate) mod resource_groups;
 pub(crate) mod watermarks;

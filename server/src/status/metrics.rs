@@ -102,6 +102,7 @@ pub fn metric_families() -> Vec<Family> {
         DISK_METRICS.describe(),
         BACKGROUND_IO.describe(),
         GC.describe(),
+        net::AUTHORIZATION_METRICS.describe(),
         CompareMetrics::TABLE.describe(),
         LogBackupMetrics::TABLE.describe(),
     ];
@@ -154,6 +155,8 @@ impl Status {
             .extend(port.into_iter().filter(|family| family.name.contains("_tls_") || family.name.contains("_http")));
         families
             .extend(self.node.config.server.tls.iter().flat_map(|tls| TLS_RELOAD_METRICS.read(&tls.reloads(), &[])));
+        let authorizer = self.node.config.server.authorizer.iter();
+        families.extend(authorizer.flat_map(|authorizer| net::AUTHORIZATION_METRICS.read(authorizer, &[])));
         families.extend(MEMORY.read(&self.node.config.memory_budget, &[]));
         families.extend(PROCESS.read(&(), &[]));
         families.extend(IDENTITY.read(&self.ident, &[]));

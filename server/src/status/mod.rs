@@ -55,6 +55,7 @@ struct Status {
 pub(crate) async fn serve(node: Arc<Node>, host: Rc<CoreHost>, ident: NodeIdent, listener: executor::net::TcpListener) {
     let metrics = Rc::new(NetMetrics::default());
     let status = Rc::new(Status { node: node.clone(), host, ident, port: metrics.clone() });
+    let status = net::guarded_http(auth::table::Port::Status, status);
     let router = Rc::new(net::Router::new());
     let server = Rc::new(net::Server::new(router, Some(status), node.config.server.clone(), metrics));
     loop {

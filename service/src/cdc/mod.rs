@@ -115,11 +115,11 @@ impl CdcEndpoint {
 impl ChangeData for CdcEndpoint {
     async fn event_feed(
         &self,
-        _: CallContext,
+        cx: CallContext,
         requests: Inbound<ChangeDataRequest>,
         responses: Outbound<ChangeDataEvent>,
     ) -> Result<(), Status> {
-        stream::serve(self, false, requests, responses).await
+        stream::serve(self, &cx, false, requests, responses).await
     }
 
     async fn event_feed_v2(
@@ -133,6 +133,6 @@ impl ChangeData for CdcEndpoint {
         if features.clone().any(|name| name != MULTIPLEXING) {
             return Err(Status::unimplemented(format!("the only supported feature is {MULTIPLEXING}")));
         }
-        stream::serve(self, features.next().is_some(), requests, responses).await
+        stream::serve(self, &cx, features.next().is_some(), requests, responses).await
     }
 }

@@ -34,6 +34,8 @@ const REFUSAL_PAUSE: Duration = Duration::from_millis(1);
 
 struct Stream<'a> {
     endpoint: &'a CdcEndpoint,
+    /// The user, if its registrations must be authorized.
+    caller: Option<std::rc::Rc<net::Caller>>,
     is_multiplexed: bool,
     /// The client's version, from its first request.
     version: OnceCell<[u64; 3]>,
@@ -46,12 +48,14 @@ struct Stream<'a> {
 /// Serves a stream until the client closes its half, which ends all of its subscriptions.
 pub(super) async fn serve(
     endpoint: &CdcEndpoint,
+    cx: &rpc::CallContext,
     is_multiplexed: bool,
     requests: Inbound<ChangeDataRequest>,
     responses: Outbound<ChangeDataEvent>,
 ) -> Result<(), Status> {
     let (receiver, (version, subscribers)) = (Receiver::new(&endpoint.limits), Default::default());
-    let stream = Stream { endpoint, is_multiplexed, version, sink: receiver.sink.clone(), subscribers, responses };
+    let (caller, sink) = (net::Caller::restricted(cx), receiver.sink.clone());
+    let stream = Stream { endpoint, caller, is_multiplexed, version, sink, subscribers, responses };
     select(pin!(stream.write(receiver)), pin!(stream.read(requests))).await.factor_first().0
 }
 
@@ -98,6 +102,12 @@ impl Stream<'_> {
             _ => return Err(FeedError::Refused("kv_api must be TiDB, or RawKV under API V2".into())),
         };
         let (start, end) = (bound(&request.start_key), bound(&request.end_key));
+        if let Some(caller) = &self.caller {
+            let checked = caller.check(&"a change feed", |rights| rights.check_feed(&start, &end));
+            checked.map_err(|refusal| {
+                if refusal.is_temporary { FeedError::Congested } else { FeedError::Refused(refusal.message) }
+            })?;
+        }
         let subscriber = Subscriber::new(&self.sink, region, request_id, start.len() + end.len())?;
         self.subscribers.borrow_mut().insert((region, request_id), subscriber.clone());
         let selection = Selection { start, end, is_raw, filters_loop: request.filter_loop, is_log: false };

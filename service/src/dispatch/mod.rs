@@ -1,11 +1,14 @@
 //! The `tikvpb.Tikv` service: its method table, and the RPCs that address a whole store.
 
+mod authorize;
 pub(crate) mod batch;
 mod burst;
 mod commands;
 pub(crate) mod forward;
+mod refusal;
 pub(crate) mod router;
 mod store_batch;
+mod supervise;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -14,6 +17,7 @@ use bytes::Bytes;
 use proto::kvrpcpb;
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
 
+use crate::dispatch::authorize::Verdict;
 use crate::dispatch::router::parse_header;
 use crate::raft;
 use crate::state::waiter_manager::{self};
@@ -134,9 +138,19 @@ impl Service for ServiceHandle {
                 };
                 let arrived = net::call_arrival().unwrap_or_else(executor::now);
                 let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline };
+                let restriction = net::Caller::restricted(&cx).zip(auth::table::method(self.name(), method));
                 Box::pin(async move {
                     let header = parse_header(&request).await?;
                     service.check_cluster(&header)?;
+                    // The server has applied all other kinds of rules.
+                    if let Some((caller, rule @ auth::Rule::Command(_))) = restriction {
+                        let call = authorize::Call { service: &service, caller: &caller, tag, body: &request, times };
+                        match call.check(Some(rule)) {
+                            Verdict::Allowed => {}
+                            Verdict::Refused(refusal) => return refusal::response(tag, refusal),
+                            Verdict::Deferred(rule) => return Box::pin(call.check_and_serve(rule)).await,
+                        }
+                    }
                     service.route(tag, request, &header, times).await
                 })
             }
@@ -151,7 +165,9 @@ impl Service for ServiceHandle {
         outbound: Rc<dyn RawOutbound>,
     ) -> LocalFuture<Result<(), Status>> {
         match method {
-            "BatchCommands" => Box::pin(batch::stream::serve(self.0.clone(), inbound, outbound)),
+            "BatchCommands" => {
+                Box::pin(batch::stream::serve(self.0.clone(), net::Caller::restricted(&cx), inbound, outbound))
+            }
             "Raft" | "BatchRaft" | "Snapshot" if raft::is_from_other_cluster(self.0.host.node.cluster, &cx) => {
                 refuse(Status::invalid_argument(WRONG_CLUSTER))
             }

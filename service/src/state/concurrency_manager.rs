@@ -39,6 +39,10 @@ const EVICTIONS_MAX: usize = 64;
 
 /// How far a client's timestamp may be ahead of PD's clock (`max-ts.max-drift`).
 const DRIFT_MS_MAX: u64 = 60_000;
+/// The same for a tenant. PD's clock advances in steps of 50 ms, and its timestamps take time to arrive.
+const TENANT_DRIFT_MS_MAX: u64 = 100;
+/// For how long a timestamp from PD tells that clock's time this closely.
+const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct ConcurrencyManager {
@@ -226,6 +230,16 @@ impl ConcurrencyManager {
             let since = executor::now().since(at).as_millis() as u64;
             ts.millis() <= newest.millis().saturating_add(since).saturating_add(DRIFT_MS_MAX)
         })
+    }
+
+    /// Returns whether a tenant may use `ts` without a check against PD, which would cost every transaction a round trip.
+    pub(crate) fn is_current(&self, ts: TimeStamp, now: Instant) -> bool {
+        let is_due = |(newest, at): (TimeStamp, Instant)| {
+            let since = now.since(at).min(ESTIMATE_AGE_MAX).as_millis() as u64;
+            ts.millis() <= newest.millis() + since + TENANT_DRIFT_MS_MAX
+        };
+        // An async commit has the timestamp after `max_ts`, and its conflicts pass that on.
+        ts.is_zero() || self.newest.get().is_some_and(is_due) || ts.prev() <= self.max_ts()
     }
 
     /// Fetches a timestamp from PD, waiting for at most `wait`.

@@ -13,13 +13,13 @@ pub(crate) mod stale_reads;
 pub(crate) mod time_zone;
 pub(crate) mod waiter_manager;
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use mvcc::txn::TxnStatusCache;
 use proto::kvrpcpb;
-use proto::rpc::Status;
+use proto::rpc::{LocalFuture, Status};
 use shard::{CoreHost, Latches};
 
 use crate::state::admission::Admission;
@@ -41,6 +41,12 @@ pub(crate) const WRONG_CLUSTER: &str = "the cluster id of the request does not m
 
 /// The part of a core's request quota that its streams may additionally read ahead.
 const READ_AHEAD_DIVISOR: u64 = 8;
+
+/// Resolves locks with the rights of the node, wherever their primaries are.
+pub trait LockResolver {
+    /// Commits or rolls back those of `locks` whose transactions have finished or expired. Returns whether there were any.
+    fn resolve(self: Rc<Self>, locks: Vec<kvrpcpb::LockInfo>) -> LocalFuture<Result<bool, String>>;
+}
 
 /// One core's instance of the `tikvpb.Tikv` service.
 pub struct TikvService {
@@ -66,6 +72,7 @@ pub struct TikvService {
     pub(crate) inline_value_bytes: usize,
     pub(crate) keys_on_core_max: usize,
     pub(crate) request_quota: RequestQuota,
+    pub(crate) lock_resolver: OnceCell<Rc<dyn LockResolver>>,
 }
 
 impl TikvService {
@@ -93,7 +100,13 @@ impl TikvService {
             // Memory locks outside a batch are removed by key, so their latches must be released without a yield.
             keys_on_core_max: config.keys_on_core_max.clamp(1, shard::LATCHES_PER_SLICE),
             request_quota: RequestQuota::new(config.request_bytes),
+            lock_resolver: OnceCell::new(),
         })
+    }
+
+    /// Sets the resolver for the locks that users meet but may not write. Only the first call counts.
+    pub fn set_lock_resolver(&self, resolver: Rc<dyn LockResolver>) {
+        self.lock_resolver.get_or_init(|| resolver);
     }
 
     /// Adds broadcast transaction statuses to this core's cache.

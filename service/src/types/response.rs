@@ -153,7 +153,7 @@ impl_error_response! {
 ///
 /// TiKV puts the error in a pair, which client-go's raw client mistakes for data, so Basalt uses a region error.
 /// Clients retry most region errors and then lose the text, but return `RaftEntryTooLarge` and its message at once.
-fn list_failure<R: ErrorResponse>(error: String) -> R {
+pub(crate) fn list_failure<R: ErrorResponse>(error: String) -> R {
     let raft_entry_too_large = Some(proto::errorpb::RaftEntryTooLarge::default());
     R::region(proto::errorpb::Error { raft_entry_too_large, ..text_error(error) })
 }

@@ -19,7 +19,7 @@ use base::{CoreId, Instant, StoreId};
 use bytes::Bytes;
 use executor::{Class, MailboxReceiver, MailboxSender};
 use proto::raft_serverpb::RaftMessage;
-use proto::rpc::{CallContext, Channel, LocalFuture, Status, Streams};
+use proto::rpc::{CallContext, Channel, LocalFuture, Metadata, Status, Streams};
 
 use crate::router::message::{Reply, reply};
 use crate::router::raft_client::{RaftClient, is_append};
@@ -38,7 +38,8 @@ enum Job {
 struct Call {
     store: StoreId,
     path: &'static str,
-    cx: CallContext,
+    deadline: Option<base::Instant>,
+    metadata: Metadata,
     request: Bytes,
     reply: Reply<Result<Bytes, Status>>,
 }
@@ -172,7 +173,8 @@ async fn open(client: &RaftClient, store: StoreId) -> Result<Rc<dyn Channel>, St
     client.channel(store).await.ok_or_else(|| Status::unavailable("the store's address is unknown"))
 }
 
-async fn run(client: RaftClient, Call { store, path, cx, request, reply }: Call) {
+async fn run(client: RaftClient, Call { store, path, deadline, metadata, request, reply }: Call) {
+    let cx = CallContext { deadline, metadata, ..CallContext::default() };
     reply.send(async { open(&client, store).await?.unary(path, cx, request).await }.await);
 }
 
@@ -233,7 +235,7 @@ struct RelayedChannel {
 impl Channel for RelayedChannel {
     fn unary(&self, path: &'static str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         let ((reply, response), deadline) = (reply(), cx.deadline);
-        let call = Call { store: self.store, path, cx, request, reply };
+        let call = Call { store: self.store, path, deadline, metadata: cx.metadata, request, reply };
         // A full mailbox drops the call, which closes its reply channel.
         drop(self.relay.node.owners[self.owner].mailbox.try_send(Job::Call(Box::new(call))));
         Box::pin(async move {

@@ -63,6 +63,7 @@ impl MemberConfig {
         let has_tls = tls.is_enabled();
         (shared.ca_path, shared.cert_path, shared.key_path) = (tls.ca_path, tls.cert_path, tls.key_path);
         shared.cert_allowed_cn = tls.cert_allowed_cn;
+        shared.check_authorization()?;
         own.data_dir = args.data_dir.clone().unwrap_or(own.data_dir);
         if own.data_dir.as_os_str().is_empty() && args.common.stock_defaults {
             own.data_dir = format!("default.{}", own.name).into();
@@ -72,6 +73,7 @@ impl MemberConfig {
         let mut server = own.with_urls(has_tls, &mut loader.notes)?;
         server.initial_settings = schedule::items(&loader.deferred, &mut loader.notes)?;
         (server.name, server.data_dir) = (own.name.clone(), own.data_dir.clone());
+        server.server.authorizer = shared.authorizer();
         server.election_delay = args.election_delay;
         if own.quota_backend_bytes > 0 {
             server.quota_backend_bytes = usize::try_from(own.quota_backend_bytes).unwrap_or(usize::MAX);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::StreamExt as _;
 use proto::keyspacepb::{KeyspaceClient, KeyspaceState, LoadKeyspaceRequest};
-use proto::kvrpcpb::{ApiVersion, Context, RawGetRequest};
+use proto::kvrpcpb::{ApiVersion, Context, RawChecksumRequest, RawGetRequest};
 use proto::{pdpb, tikvpb};
 
 use super::session::{Mode, Scope, Session};
@@ -46,6 +46,11 @@ impl KeyArgs {
     /// Returns whether the flags name a keyspace or an API version.
     pub(super) fn is_explicit(&self) -> bool {
         self.keyspace.is_some() || self.api_version.is_some()
+    }
+
+    /// Returns the keyspace, if that is the only flag.
+    pub(in crate::ctl) fn sole_keyspace(&self) -> Option<String> {
+        self.keyspace.clone().filter(|_| *self == KeyArgs { keyspace: self.keyspace.clone(), ..KeyArgs::default() })
     }
 
     /// Returns the client for the selected keys.
@@ -90,7 +95,15 @@ impl Cluster {
         let client = tikvpb::TikvClient::new(net::Channel::new(address.to_owned(), self.channels.clone()));
         let context = Some(Context { api_version: ApiVersion::V2.into(), ..Default::default() });
         let response = client.raw_get(rpc_context(), &RawGetRequest { context, ..Default::default() }).await;
-        let error = response.with_context(|| format!("failed to reach the store at {address}"))?.error;
+        let mut error = response.with_context(|| format!("failed to reach the store at {address}"))?.error;
+        if error.starts_with("permission denied") {
+            // Every user with a grant may send a request without keys.
+            let context = Some(Context { api_version: ApiVersion::V1ttl.into(), ..Default::default() });
+            let response =
+                client.raw_checksum(rpc_context(), &RawChecksumRequest { context, ..Default::default() }).await?;
+            ensure!(response.region_error.is_none(), error);
+            error = response.error;
+        }
         let version = error.split_once("storage_api_version: ");
         let (_, version) = version.context("failed to detect the cluster's API version; pass --api-version")?;
         Ok(version.starts_with("V2"))

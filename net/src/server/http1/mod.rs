@@ -10,6 +10,7 @@ use crate::memory::BodyCharge;
 use crate::metrics::add;
 use crate::server::CoreShared;
 use crate::server::plain::{BodyBuffer, HEAD_BYTES_MAX, HttpHandler, HttpRequest, HttpResponse, Rejection};
+use crate::server::shared::Client;
 use body::ResponseBody;
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -22,7 +23,6 @@ use hyper::service::service_fn;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
 use std::time::Duration;
 use stream::{ServerStream, Stage};
 
@@ -34,7 +34,7 @@ const LINGER_BYTES_MAX: usize = 1 << 20;
 struct Connection<'a> {
     core: &'a CoreShared,
     handler: &'a dyn HttpHandler,
-    peer: Option<SocketAddr>,
+    client: Client,
     stage: Cell<Stage>,
     /// Set when the stream fails a read, and taken when the response is written.
     rejection: Cell<Option<Rejection>>,
@@ -46,11 +46,11 @@ struct Connection<'a> {
 pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     sniffed: Bytes,
-    peer: Option<SocketAddr>,
+    client: Client,
     handler: &dyn HttpHandler,
     core: &CoreShared,
 ) {
-    let connection = &Connection { core, handler, peer, stage: Cell::new(Stage::Idle), rejection: Cell::new(None) };
+    let connection = &Connection { core, handler, client, stage: Cell::new(Stage::Idle), rejection: Cell::new(None) };
     let mut stream = ServerStream::new(stream, sniffed, connection);
     let service = service_fn(|request: Request<Incoming>| {
         // Set the stage now, because hyper starts to read the body before it polls the returned future.
@@ -94,7 +94,7 @@ impl Connection<'_> {
             let frame = frame.map_err(|_| self.rejection.get().unwrap_or(Rejection::MALFORMED_BODY))?;
             body.append(&frame.into_data().unwrap_or_default())?;
         }
-        Ok(body.into_request(&head, self.peer))
+        Ok(body.into_request(&head, &self.client))
     }
 }
 

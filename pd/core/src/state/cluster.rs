@@ -330,6 +330,7 @@ impl State {
     pub fn is_reserved(&self, key: &[u8]) -> bool {
         let reserved = [
             CLUSTER_ID.to_vec(),
+            auth::POLICY_KEY.into(),
             self.keys.alloc_id(),
             self.keys.timestamp(),
             self.keys.cluster(),

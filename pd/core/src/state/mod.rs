@@ -6,6 +6,7 @@
 //! A command updates memory immediately and appends its changes to an outbox. The caller drains the outbox with
 //! [`State::take_changes`] and persists it before it responds.
 
+mod authorization;
 mod cluster;
 mod gc;
 mod ids;

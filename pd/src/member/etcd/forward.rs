@@ -105,6 +105,7 @@ impl Call {
     async fn forward(&self, leader: u64, channel: &net::Channel) -> Result<Bytes, Status> {
         let mut cx = CallContext { deadline: self.cx.deadline, ..CallContext::default() };
         cx.metadata.push(FORWARDED, "true");
+        net::Caller::of(&self.cx).iter().for_each(|caller| caller.delegate(&mut cx));
         let mut response = channel.unary(method_path(self.service, &self.method)?, cx, self.request.clone()).fuse();
         let member = &self.member;
         let deposed = async {

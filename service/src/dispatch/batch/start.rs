@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use auth::table::batch_command;
 use base::{CoreId, Instant};
 use bytes::Bytes;
 use executor::Class;
@@ -14,13 +15,15 @@ use proto::{kvrpcpb, tikvpb};
 
 use super::stream::Stream;
 use super::{RequestGroup, group_by_context, group_gets};
+use crate::dispatch::authorize::{Call, Verdict};
 use crate::dispatch::burst::Burst;
+use crate::dispatch::refusal;
 use crate::dispatch::router::unless_cancelled;
 use crate::state::intake::{Intake, Received};
 use crate::state::metrics::count;
 use crate::types::response::{encode_region_error, text_error};
 use crate::types::{command, errors, undetermined};
-use shard::{RegionError, RemoteResponse};
+use shard::{RegionError, RemoteResponse, RequestTimes};
 
 /// Maximum number of commands that are routed and grouped together. Clients send as many in one message.
 const SLICE_COMMANDS: usize = 128;
@@ -37,6 +40,9 @@ pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mu
     stream.in_flight.update(|before| before + len);
     for received in std::iter::from_fn(|| intake.pop()).take(len) {
         if received.command.tag == tag::PESSIMISTIC_LOCK && !count_lock(stream, &received.command) {
+            continue;
+        }
+        if stream.caller.as_ref().is_some_and(|caller| !authorize(stream, caller, &received)) {
             continue;
         }
         let Some(header) = &received.header else {
@@ -89,6 +95,26 @@ fn admit(stream: &Stream, Received { command, header, arrived }: &Received, now:
     let header = header.unwrap_or_default();
     let rejection = stream.service.admission.reject(command.tag, &command.body, &header, *arrived, now);
     rejection.map(|response| stream.respond(command.id, command.tag, response)).is_none()
+}
+
+/// Returns whether a command may start in the ordinary way. Otherwise it is refused, or served by a task of its own.
+fn authorize(stream: &Rc<Stream>, caller: &Rc<net::Caller>, Received { command, arrived, .. }: &Received) -> bool {
+    let (id, tag, times) =
+        (command.id, command.tag, RequestTimes { arrived: *arrived, queued: *arrived, deadline: None });
+    match (Call { service: &stream.service, caller, tag, body: &command.body, times }).check(batch_command(tag)) {
+        Verdict::Allowed => return true,
+        Verdict::Refused(reason) => stream.respond_with_result(id, tag, refusal::response(tag, reason)),
+        Verdict::Deferred(rule) => {
+            let (stream, caller, body) = (stream.clone(), caller.clone(), command.body.clone());
+            executor::spawn_local(Class::Foreground, async move {
+                let call = Call { service: &stream.service, caller: &caller, tag, body: &body, times };
+                if let Some(result) = unless_cancelled(stream.cancellation_of(tag), call.check_and_serve(rule)).await {
+                    stream.respond_with_result(id, tag, result);
+                }
+            });
+        }
+    }
+    false
 }
 
 /// Counts a pessimistic lock request and returns whether it may start. Otherwise responds with the rejection.
@@ -196,7 +222,7 @@ fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, 
         }
     };
     let Command { id, tag, body } = command;
-    let times = shard::RequestTimes { arrived, queued: arrived, deadline: None };
+    let times = RequestTimes { arrived, queued: arrived, deadline: None };
     if let Err(shard::Overloaded(body)) =
         stream.service.host.forward(core, (tag, body), times, stream.cancellation_of(tag), on_response)
     {

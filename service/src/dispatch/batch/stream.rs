@@ -47,6 +47,8 @@ const HEALTH_PERIOD: Duration = Duration::from_secs(1);
 /// The state that a stream shares with the tasks of its commands.
 pub(super) struct Stream {
     pub(super) service: Rc<TikvService>,
+    /// The user, if its commands must be authorized.
+    pub(super) caller: Option<Rc<net::Caller>>,
     responses: RefCell<VecDeque<Command>>,
     response_ready: Notify,
     capacity_freed: Notify,
@@ -96,12 +98,14 @@ impl Stream {
         self.in_flight.get() - self.locks.get() < IN_FLIGHT_MAX
     }
 
-    /// Responds with the result of a unary call. `Unavailable` becomes a response without a command (tag 0), which
-    /// client-go treats as a failed call.
+    /// Responds with the result of a unary call. `Unavailable` and `PermissionDenied` become a response without a
+    /// command (tag 0), which client-go treats as a failed call.
     pub(super) fn respond_with_result(&self, id: u64, tag: u32, result: Result<Bytes, Status>) {
         match result {
             Ok(body) => self.respond(id, tag, body),
-            Err(status) if status.code == Code::Unavailable => self.respond_as(id, tag, 0, Bytes::new()),
+            Err(Status { code: Code::Unavailable | Code::PermissionDenied, .. }) => {
+                self.respond_as(id, tag, 0, Bytes::new())
+            }
             Err(status) => self.respond(id, tag, encode_region_error(tag, &text_error(status.message))),
         }
     }
@@ -110,6 +114,7 @@ impl Stream {
 /// Serves one stream until the client closes it and all responses are sent.
 pub(crate) async fn serve(
     service: Rc<TikvService>,
+    caller: Option<Rc<net::Caller>>,
     inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
@@ -117,6 +122,7 @@ pub(crate) async fn serve(
     let stream = Rc::new(Stream {
         cancellation: client.0.clone(),
         service,
+        caller,
         responses: RefCell::default(),
         response_ready: Notify::new(),
         capacity_freed: Notify::new(),

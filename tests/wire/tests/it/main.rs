@@ -1,5 +1,6 @@
 //! The wire and process tests, in one binary so that they are linked once.
 
+mod authorization;
 mod backup_service;
 mod bad_input;
 mod batch_commands;

@@ -1,0 +1,237 @@
+//! Checks the keys of an encoded region command, in one pass over its fields and without an allocation.
+//!
+//! Only keys count, never the keyspace or region in the context. The pass agrees with a full decoder: an absent key is
+//! the empty key, and the last occurrence of a singular field wins.
+
+use proto::shallow::ShallowError;
+use proto::shallow::wire::Fields;
+
+use crate::{Denial, Rights, Roles, Spans};
+
+/// What a command does with its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    Read,
+    Write,
+    Split,
+    ScanLocks,
+    /// Rolls a lock back, whatever the state of its transaction.
+    Cleanup,
+    /// Commits or rolls back the named locks, or all of a region.
+    Resolve,
+    CheckPrimary,
+    CheckSecondaries,
+}
+
+/// The meaning of a request's field.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Field {
+    Key,
+    Keys,
+    /// `KvPair`s or `Mutation`s.
+    Pairs,
+    Start,
+    End,
+    /// Swaps the bounds of all ranges.
+    Reverse,
+    /// `KeyRange`s.
+    Ranges,
+    /// The coprocessor's `StoreBatchTask`s.
+    Tasks,
+    ColumnFamily,
+    /// A timestamp that raises `max_ts`.
+    Timestamp,
+}
+
+const PAIR_KEY: u32 = 2;
+const RANGE_START: u32 = 1;
+const RANGE_END: u32 = 2;
+const TASK_RANGES: u32 = 4;
+
+/// The rule of a region command: its effect, and the numbers of the fields that matter.
+#[derive(Debug)]
+pub struct Command(pub(crate) Effect, pub(crate) &'static [(u32, Field)]);
+
+/// The conditions under which a command may run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Admission {
+    /// PD must have allocated this timestamp.
+    pub timestamp: u64,
+    /// The command finishes other transactions, and the node must not take the client's word on their state or leave
+    /// the choice of keys to the handler.
+    pub needs_supervision: bool,
+}
+
+/// What a pass has found.
+#[derive(Default)]
+struct Found {
+    is_outside: bool,
+    has_keys: bool,
+    names_cf: bool,
+    timestamp: u64,
+}
+
+impl Command {
+    /// Checks an encoded request.
+    pub fn check(&self, rights: &Rights, request: &[u8]) -> Result<Admission, Denial> {
+        rights.check_user()?;
+        let exempt = match self.0 {
+            Effect::Read | Effect::Write => Roles::ADMIN,
+            Effect::Split => Roles::TIDB,
+            // TiCDC scans for old locks up to the end of a region.
+            Effect::ScanLocks => Roles::GC.or(Roles::CDC),
+            Effect::Cleanup | Effect::Resolve | Effect::CheckPrimary | Effect::CheckSecondaries => Roles::GC,
+        };
+        if rights.has(exempt) {
+            return Ok(Admission::default());
+        }
+        let within = |spans: &Spans, denial: Denial| {
+            let found = self.scan(spans, request).map_err(|_| Denial::Malformed)?;
+            denial.unless(!found.is_outside && !spans.is_empty())?;
+            // Under API V1, the other column families hold the records of transactions.
+            Denial::ColumnFamily.unless(!found.names_cf || spans.covers(b"", b""))?;
+            Ok(found)
+        };
+        let (found, needs_supervision) = match self.0 {
+            Effect::Read | Effect::ScanLocks => (within(&rights.read, Denial::Read)?, false),
+            Effect::Write | Effect::Split | Effect::Cleanup => (within(&rights.write, Denial::Write)?, false),
+            Effect::Resolve | Effect::CheckSecondaries => match within(&rights.write, Denial::Write) {
+                Ok(found) if found.has_keys => (found, false),
+                _ => (within(&rights.read, Denial::Read)?, true),
+            },
+            // With only a part of a keyspace, a lock may have its primary or its secondaries outside the grant.
+            Effect::CheckPrimary => (within(&rights.related, Denial::Read)?, !rights.write.includes(&rights.related)),
+        };
+        Ok(Admission { timestamp: if rights.has(Roles::GC) { 0 } else { found.timestamp }, needs_supervision })
+    }
+
+    fn scan(&self, spans: &Spans, request: &[u8]) -> Result<Found, ShallowError> {
+        let has = |wanted: fn(&Field) -> bool| self.1.iter().any(|(_, field)| wanted(field));
+        let (mut found, mut key, mut start, mut end) = (Found::default(), &[][..], &[][..], &[][..]);
+        // The ranges may precede the field that gives their direction.
+        let (mut is_reverse, mut leaves_forward, mut leaves_reversed) = (false, false, false);
+        let mut add_range = |start: &[u8], end: &[u8]| {
+            leaves_forward |= !spans.covers(start, end);
+            leaves_reversed |= !spans.covers(end, start);
+        };
+        for field in Fields::new(request) {
+            let (number, value) = field?;
+            let Some((_, meaning)) = self.1.iter().find(|(known, _)| *known == number) else { continue };
+            match meaning {
+                Field::Key => key = value.message(number)?,
+                Field::Keys => {
+                    found.has_keys = true;
+                    found.is_outside |= !spans.contains(value.message(number)?);
+                }
+                Field::Pairs => found.is_outside |= !spans.contains(last(value.message(number)?, PAIR_KEY)?),
+                Field::Start => start = value.message(number)?,
+                Field::End => end = value.message(number)?,
+                Field::Reverse => is_reverse = value.varint(number)? != 0,
+                Field::Ranges => {
+                    let range = value.message(number)?;
+                    add_range(last(range, RANGE_START)?, last(range, RANGE_END)?);
+                }
+                Field::Tasks => {
+                    for field in Fields::new(value.message(number)?) {
+                        let (TASK_RANGES, range) = field? else { continue };
+                        let range = range.message(TASK_RANGES)?;
+                        add_range(last(range, RANGE_START)?, last(range, RANGE_END)?);
+                    }
+                }
+                Field::ColumnFamily => found.names_cf |= !matches!(value.message(number)?, b"" | b"default"),
+                Field::Timestamp => match value.varint(number)? {
+                    // It stands for the newest version, and raises nothing.
+                    u64::MAX => {}
+                    timestamp => found.timestamp = found.timestamp.max(timestamp),
+                },
+            }
+        }
+        if has(|field| matches!(field, Field::Start)) {
+            add_range(start, end);
+        }
+        found.is_outside |= if is_reverse { leaves_reversed } else { leaves_forward };
+        found.is_outside |= has(|field| matches!(field, Field::Key)) && !spans.contains(key);
+        Ok(found)
+    }
+}
+
+/// Returns the value of a singular bytes field.
+fn last(message: &[u8], number: u32) -> Result<&[u8], ShallowError> {
+    Fields::new(message).try_fold(&[][..], |before, field| match field? {
+        (found, value) if found == number => value.message(number),
+        _ => Ok(before),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+    use proto::{coprocessor as cop, kvrpcpb as kv};
+
+    use crate::{Access, Admission, Denial, Grant, Policy, Rights, Rule, Settings, table};
+
+    /// Checks a request of a user who writes the prefix `b` and reads `d`.
+    fn check_encoded(method: &str, request: &[u8]) -> Result<Admission, Denial> {
+        let grant = |access, prefix: &str| Grant { access, keyspace: None, prefix: prefix.into() };
+        let roles = [("role".into(), vec![grant(Access::ReadWrite, "b"), grant(Access::Read, "d")])].into();
+        let policy = Policy { version: 1, users: [("ann".into(), ["role".into()].into())].into(), roles };
+        let Some(Rule::Command(command)) = table::method("tikvpb.Tikv", method) else { panic!("{method}") };
+        command.check(&Rights::resolve("ann", &Settings::default(), Some(&policy)), request)
+    }
+
+    fn check(method: &str, request: impl Message) -> Result<bool, Denial> {
+        check_encoded(method, &request.encode_to_vec()).map(|admission| admission.needs_supervision)
+    }
+
+    #[test]
+    fn an_absent_key_is_empty_and_the_last_of_two_counts() {
+        let get = |key: &'static str| kv::RawGetRequest { key: key.into(), ..Default::default() }.encode_to_vec();
+        assert_eq!(check_encoded("RawGet", &get("")), Err(Denial::Read));
+        assert_eq!(check_encoded("RawGet", &[get("b"), get("c")].concat()), Err(Denial::Read));
+        assert!(check_encoded("RawGet", &[get("c"), get("b")].concat()).is_ok());
+        assert_eq!(check_encoded("RawGet", b"\x12\x05b"), Err(Denial::Malformed));
+        let put = kv::RawBatchPutRequest { pairs: vec![kv::KvPair::default()], ..Default::default() };
+        assert_eq!(check("RawBatchPut", put), Err(Denial::Write));
+    }
+
+    #[test]
+    fn reversed_scans_swap_their_bounds() {
+        let cases = [("b", "c", false, true), ("b", "", false, false), ("c", "b", true, true), ("b5", "", true, false)];
+        for (start, end, reverse, is_allowed) in cases.into_iter().chain([("", "b", true, false)]) {
+            let range = kv::KeyRange { start_key: start.into(), end_key: end.into() };
+            let scan = kv::ScanRequest { start_key: start.into(), end_key: end.into(), reverse, ..Default::default() };
+            let batch = kv::RawBatchScanRequest { ranges: vec![range], reverse, ..Default::default() };
+            assert_eq!([check("KvScan", scan).is_ok(), check("RawBatchScan", batch).is_ok()], [is_allowed; 2]);
+        }
+    }
+
+    #[test]
+    fn primaries_secondaries_tasks_and_column_families_count() {
+        let mutations = vec![kv::Mutation { key: "b1".into(), ..Default::default() }];
+        let prewrite = kv::PrewriteRequest { mutations, primary_lock: "b1".into(), ..Default::default() };
+        assert_eq!(check("KvPrewrite", prewrite.clone()), Ok(false));
+        let foreign = kv::PrewriteRequest { primary_lock: "d".into(), ..prewrite.clone() };
+        assert_eq!(check("KvPrewrite", foreign), Err(Denial::Write));
+        let foreign = kv::PrewriteRequest { secondaries: vec!["b2".into(), "d".into()], ..prewrite };
+        assert_eq!(check("KvPrewrite", foreign), Err(Denial::Write));
+
+        let ranges = |end: &'static str| vec![cop::KeyRange { start: "d".into(), end: end.into() }];
+        let tasks = vec![cop::StoreBatchTask { ranges: ranges("f"), ..Default::default() }];
+        let request = cop::Request { ranges: ranges("e"), ..Default::default() };
+        assert_eq!(check("Coprocessor", request.clone()), Ok(false));
+        assert_eq!(check("Coprocessor", cop::Request { tasks, ..request }), Err(Denial::Read));
+
+        let get = kv::RawGetRequest { key: "b".into(), cf: "lock".into(), ..Default::default() };
+        assert_eq!(check("RawGet", get), Err(Denial::ColumnFamily));
+    }
+
+    #[test]
+    fn only_the_writer_of_named_keys_resolves_locks_without_supervision() {
+        let resolve = |keys: &[&'static str]| {
+            let keys = keys.iter().map(|key| (*key).into()).collect();
+            check("KvResolveLock", kv::ResolveLockRequest { keys, ..Default::default() })
+        };
+        assert_eq!([resolve(&["b"]), resolve(&["b", "d"]), resolve(&[])], [Ok(false), Ok(true), Ok(true)]);
+        assert_eq!(resolve(&["b", "c"]), Err(Denial::Read));
+    }
+}

@@ -1,0 +1,200 @@
+//! What one user may do, resolved from the settings and the policy.
+
+use crate::spans::{Span, Spans, of_key, of_keyspace, of_prefix};
+use crate::{Access, Denial, Grant, Policy, Roles, Settings};
+
+/// The txn safe point in etcd, without which client-go stops reading after 100 s.
+const SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
+
+/// The rights of a user under one version of the policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rights {
+    /// Why the user has no rights at all.
+    absence: Option<Denial>,
+    pub(crate) roles: Roles,
+    /// The user keys that may be read.
+    pub read: Spans,
+    /// The user keys that may be written.
+    pub write: Spans,
+    /// The keys that may share a transaction with readable ones: all keys of each keyspace with a grant.
+    pub(crate) related: Spans,
+    pub(crate) etcd_read: Spans,
+    pub(crate) etcd_write: Spans,
+}
+
+impl Rights {
+    /// Resolves the rights of `user`. Without a policy, only the users that `settings` name have any.
+    pub fn resolve(user: &str, settings: &Settings, policy: Option<&Policy>) -> Rights {
+        let configured = [("node", &settings.nodes), ("admin", &settings.admins)];
+        let configured = configured.into_iter().find(|(_, names)| names.iter().any(|name| name == user));
+        match (configured.and_then(|(role, _)| Roles::named(role)), policy) {
+            (Some(roles), _) => Rights::new(roles, &[]),
+            (None, Some(policy)) if let Some(names) = policy.users.get(user) => {
+                let built_in = names.iter().filter_map(|name| Roles::named(name));
+                let roles = built_in.filter(|roles| !roles.has_any(Roles::NODE)).fold(Roles::NONE, Roles::or);
+                Rights::new(roles, &Vec::from_iter(names.iter().filter_map(|name| policy.roles.get(name)).flatten()))
+            }
+            (None, Some(_)) => Rights { absence: Some(Denial::UnknownUser), ..Rights::default() },
+            (None, None) => Rights { absence: Some(Denial::NoPolicy), ..Rights::default() },
+        }
+    }
+
+    fn new(roles: Roles, grants: &[&Grant]) -> Rights {
+        let (mut read, mut write, mut related) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut etcd_read, mut etcd_write) = (vec![of_prefix("resource_group/")], Vec::new());
+        let mut safe_points = vec![of_key(SAFE_POINT)];
+        for grant in grants {
+            let spans = if grant.access == Access::ReadWrite { &mut write } else { &mut read };
+            if let Some(keyspace) = &grant.keyspace {
+                spans.extend(of_keyspace(keyspace.id, &grant.prefix));
+                related.extend(of_keyspace(keyspace.id, b""));
+                safe_points.push(of_key(format!("/keyspaces/tidb/{}{SAFE_POINT}", keyspace.id)));
+            } else {
+                spans.push(of_prefix(&grant.prefix));
+                related.extend(related_to(&grant.prefix));
+            }
+        }
+        if roles.has_any(Roles::MONITOR) {
+            etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
+        }
+        if roles.has_any(Roles::GC) {
+            etcd_read.push(of_prefix("/tidb/server/minstartts"));
+            etcd_write.extend(safe_points.iter().cloned());
+        }
+        if roles.has_any(Roles::CDC) {
+            read.extend(["m", "t"].map(of_prefix));
+            etcd_read.extend([of_key("health"), of_prefix("/topology/")]);
+            etcd_write.extend(["/tidb/cdc/", "/topology/ticdc/"].map(of_prefix));
+        }
+        if roles.has_any(Roles::BACKUP) {
+            read.push(of_prefix(""));
+            etcd_write.extend(["/tidb/br-stream", "/basalt/backup/", "/basalt/log-backup/"].map(of_prefix));
+        }
+        if roles.has_any(Roles::TIDB) {
+            write.extend(["m", "t"].map(of_prefix));
+            etcd_read.push(of_prefix("/pd/"));
+            // All but the keys of Basalt and of PD.
+            let others = [("", "/basalt/"), ("/basalt0", "/pd/"), ("/pd0", "")];
+            etcd_write.extend(others.map(|(start, end)| (start.into(), end.into())));
+        }
+        if roles.has_any(Roles::ADMIN) {
+            write.push(of_prefix(""));
+            etcd_write.push(of_prefix(""));
+        }
+        read.extend(write.iter().cloned());
+        Rights {
+            absence: None,
+            roles,
+            related: related.into_iter().chain(read.iter().cloned()).collect(),
+            read: read.into_iter().collect(),
+            write: write.into_iter().collect(),
+            etcd_read: etcd_read.into_iter().chain(safe_points).chain(etcd_write.iter().cloned()).collect(),
+            etcd_write: etcd_write.into_iter().collect(),
+        }
+    }
+
+    /// Returns whether the user has any of `roles`.
+    pub fn has(&self, roles: Roles) -> bool {
+        self.roles.has_any(roles)
+    }
+
+    /// Fails unless the policy or the settings name the user.
+    pub fn check_user(&self) -> Result<(), Denial> {
+        self.absence.map_or(Ok(()), Err)
+    }
+
+    /// Fails unless the user has any of `roles`.
+    pub fn check_role(&self, roles: Roles) -> Result<(), Denial> {
+        self.check_user()?;
+        Denial::Role(roles).unless(self.has(roles))
+    }
+
+    /// Fails unless the user may access a range of PD's etcd. As in etcd, an empty `end` selects `key` alone, and a
+    /// zero byte all keys from `key` on.
+    pub fn check_etcd(&self, access: Access, key: &[u8], end: &[u8]) -> Result<(), Denial> {
+        let spans = if access == Access::Read { &self.etcd_read } else { &self.etcd_write };
+        Denial::Etcd.unless(match end {
+            [] => spans.contains(key),
+            [0] => spans.covers(key, b""),
+            end => spans.covers(key, end),
+        })
+    }
+
+    /// Fails unless the user may follow the changes between two encoded keys. A bound that is none is unbounded.
+    pub fn check_feed(&self, start: &[u8], end: &[u8]) -> Result<(), Denial> {
+        self.check_user()?;
+        let [start, end] = [start, end].map(|bound| decoded(bound).unwrap_or_default());
+        Denial::Read.unless(self.read.covers(&start, &end))
+    }
+
+    /// Fails unless the user may scatter the region with these bounds, which takes one writable key in it.
+    pub fn check_scatter(&self, start: &[u8], end: &[u8]) -> Result<(), Denial> {
+        let [start, end] = [start, end].map(user_key);
+        Denial::Write.unless(self.has(Roles::TIDB) || self.write.overlaps(&start, &end))
+    }
+
+    /// Returns whether these rights allow all that `other` does.
+    pub fn includes(&self, other: &Rights) -> bool {
+        (self.absence.is_none() || other.absence.is_some())
+            && self.roles.has_all(other.roles)
+            && self.read.includes(&other.read)
+            && self.write.includes(&other.write)
+            && self.etcd_read.includes(&other.etcd_read)
+    }
+}
+
+/// Returns the keys that may share a transaction with those of a prefix that was granted without a keyspace.
+fn related_to(prefix: &[u8]) -> Vec<Span> {
+    match prefix {
+        [b'r' | b'x', high, middle, low, ..] => of_keyspace(u32::from_be_bytes([0, *high, *middle, *low]), b"").into(),
+        _ => [("", "r"), ("s", "x"), ("y", "")].map(|(start, end)| (start.into(), end.into())).into(),
+    }
+}
+
+fn decoded(bound: &[u8]) -> Option<Vec<u8>> {
+    let (key, length) = base::codec::decode_memcomparable(bound).ok()?;
+    (length == bound.len()).then_some(key)
+}
+
+/// Returns the user key of a region bound. Only the bounds of raw keys under API V1 are not encoded.
+pub(crate) fn user_key(bound: &[u8]) -> Vec<u8> {
+    decoded(bound).unwrap_or_else(|| bound.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use base::codec::memcomparable;
+
+    fn resolve(user: &str, roles: &[&str]) -> Rights {
+        let settings = Settings { nodes: vec!["store".into()], admins: vec!["root".into()], ..Settings::default() };
+        let users = [(user.to_owned(), roles.iter().map(|role| (*role).to_owned()).collect())].into();
+        Rights::resolve(user, &settings, Some(&Policy { users, ..Policy::default() }))
+    }
+
+    #[test]
+    fn the_policy_neither_demotes_configured_users_nor_makes_nodes() {
+        assert!(resolve("store", &[]).has(Roles::NODE));
+        assert!(resolve("root", &["monitor"]).has(Roles::ADMIN) && !resolve("root", &[]).has(Roles::NODE));
+        assert_eq!(resolve("ann", &["node"]), resolve("ann", &[]));
+        assert_eq!(Rights::resolve("ann", &Settings::default(), None).check_user(), Err(Denial::NoPolicy));
+    }
+
+    #[test]
+    fn no_role_below_admin_writes_the_keys_of_pd_or_the_policy() {
+        let rights = resolve("ann", &["tidb", "cdc", "backup"]);
+        for (key, end) in [(crate::POLICY_KEY, ""), ("/pd/cluster_id", ""), ("/", "0"), ("/a", "\0"), ("\0", "\0")] {
+            assert_eq!(rights.check_etcd(Access::ReadWrite, key.as_bytes(), end.as_bytes()), Err(Denial::Etcd));
+        }
+        assert_eq!(rights.check_etcd(Access::ReadWrite, b"/tidb/", b"/tidb0"), Ok(()));
+    }
+
+    #[test]
+    fn a_feed_bound_that_is_not_an_encoded_key_is_unbounded() {
+        let (rights, start, end) = (resolve("ann", &["cdc"]), memcomparable(b"t1"), memcomparable(b"t2"));
+        assert_eq!(rights.check_feed(&start, &end), Ok(()));
+        for (start, end) in [(&b"t1"[..], &end[..]), (&start, b"t2"), (&start, &[&end[..], b"0"].concat())] {
+            assert_eq!(rights.check_feed(start, end), Err(Denial::Read));
+        }
+    }
+}

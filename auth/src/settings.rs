@@ -1,0 +1,27 @@
+//! The part of authorization that each process has in its configuration, where no change of the policy can reach it.
+
+use serde::{Deserialize, Serialize};
+
+/// Values of `security.authorization.mode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// Every client with a valid certificate may do everything.
+    #[default]
+    Off,
+    /// Calls that the policy denies are logged, and served.
+    Log,
+    /// Calls that the policy denies are logged and refused.
+    Enforce,
+}
+
+/// The keys under `security.authorization`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// What happens to a denied call.
+    pub mode: Mode,
+    /// The common names of nodes and PD members.
+    pub nodes: Vec<String>,
+    /// The common names that always have the role `admin`.
+    pub admins: Vec<String>,
+}

@@ -1,0 +1,133 @@
+//! Checks gRPC calls before their service sees them, and ends the streams of users who lose their rights.
+
+use super::Caller;
+use auth::{Denial, Rights, Roles, Rule, table};
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+/// How often an open stream compares its user's rights with those it had.
+const STREAM_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A service behind the rules of its methods.
+pub(crate) struct Guarded(pub(crate) Rc<dyn Service>);
+
+impl Guarded {
+    /// Checks the start of a call, and makes the user of a forwarded one its caller.
+    fn admit(&self, method: &str, cx: &mut CallContext) -> Result<(Rc<Caller>, Rule), Status> {
+        let call = Name(self.0.name(), method);
+        let mut caller = Caller::of(cx).ok_or_else(|| Status::unauthenticated("authorization needs mutual TLS"))?;
+        let rule = match table::method(call.0, method) {
+            Some(rule) => rule,
+            None => caller.deny(&call, Denial::NoRule).map(|()| Rule::Anyone)?,
+        };
+        if let Some(user) = caller.delegator(cx) {
+            cx.caller = Some(Rc::clone(&user).erased());
+            if !matches!(rule, Rule::Relay) {
+                caller = user;
+            }
+        }
+        caller.check(&call, |rights| rule.check_call(rights))?;
+        Ok((caller, rule))
+    }
+}
+
+#[derive(derive_more::Display)]
+#[display("{_0}/{_1}")]
+struct Name<'a>(&'static str, &'a str);
+
+impl Service for Guarded {
+    fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    fn shape(&self, method: &str) -> Option<Shape> {
+        self.0.shape(method)
+    }
+
+    fn unary(&self, method: &str, mut cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
+        let admitted = self.admit(method, &mut cx).and_then(|(caller, rule)| {
+            let call = Name(self.0.name(), method);
+            caller.check(&call, |rights| rule.check_message(rights, &request))?;
+            if rule.is_change() {
+                caller.log_change(&call);
+            }
+            Ok(())
+        });
+        admitted.map_or_else(refuse, |()| self.0.unary(method, cx, request))
+    }
+
+    fn stream(
+        &self,
+        method: &str,
+        mut cx: CallContext,
+        mut inbound: Box<dyn RawInbound>,
+        outbound: Rc<dyn RawOutbound>,
+    ) -> LocalFuture<Result<(), Status>> {
+        let (caller, rule) = match self.admit(method, &mut cx) {
+            Ok(admitted) => admitted,
+            Err(status) => return refuse(status),
+        };
+        if matches!(rule, Rule::Anyone) || caller.rights().has(Roles::NODE) {
+            return self.0.stream(method, cx, inbound, outbound);
+        }
+        let call: Rc<str> = Name(self.0.name(), method).to_string().into();
+        if rule.is_change() {
+            caller.log_change(&call);
+        }
+        if matches!(rule, Rule::Message(_) | Rule::ChangeOf(_)) {
+            inbound = Box::new(CheckedInbound { inbound, caller: Rc::clone(&caller), rule, call: Rc::clone(&call) });
+        }
+        let work = self.0.stream(method, cx, inbound, outbound);
+        Box::pin(async move {
+            match select(pin!(until_revoked(&caller, rule, &call)), work).await {
+                Either::Left((result, _)) | Either::Right((result, _)) => result,
+            }
+        })
+    }
+}
+
+/// Fails once the user may no longer have the stream.
+async fn until_revoked(caller: &Caller, rule: Rule, call: &Rc<str>) -> Result<(), Status> {
+    let mut before: Arc<Rights> = Arc::clone(&caller.rights());
+    loop {
+        executor::sleep(STREAM_CHECK_INTERVAL).await;
+        let now = Arc::clone(&caller.rights());
+        if Arc::ptr_eq(&before, &now) {
+            continue;
+        }
+        caller.check(call, |rights| rule.check_call(rights))?;
+        // The client opens another stream, on which each subscription is checked again.
+        if rule.subscribes() && caller.is_enforced() && !now.includes(&before) {
+            return Err(Status::unavailable("the user's rights have been reduced; open the stream again"));
+        }
+        before = now;
+    }
+}
+
+/// The requests of a stream. A denied one becomes the stream's error.
+struct CheckedInbound {
+    inbound: Box<dyn RawInbound>,
+    caller: Rc<Caller>,
+    rule: Rule,
+    call: Rc<str>,
+}
+
+impl RawInbound for CheckedInbound {
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
+        Poll::Ready(ready!(self.inbound.poll_message(cx)).map(|message| {
+            let message = message?;
+            self.caller.check(&self.call, |rights| self.rule.check_message(rights, &message))?;
+            Ok(message)
+        }))
+    }
+
+    fn partial_bytes(&self) -> usize {
+        self.inbound.partial_bytes()
+    }
+}

@@ -1,0 +1,53 @@
+//! Resolves locks for users who may only read them. The node then asks each transaction's primary itself.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, Extent, LockPolicy, Timeouts};
+use pd_client::PdClient;
+use proto::kvrpcpb::{ApiVersion, LockInfo};
+use proto::rpc::LocalFuture;
+use shard::{ApiMode, CoreHost};
+
+use crate::Node;
+
+/// The user's client retries, and has a deadline of its own.
+const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(3), retry: Duration::from_secs(3) };
+
+/// One core's resolver. It connects at its first use.
+pub(crate) struct Resolver {
+    node: Arc<Node>,
+    cluster_id: u64,
+    client: RefCell<Option<Rc<Client>>>,
+}
+
+impl Resolver {
+    pub(crate) fn new(node: &Arc<Node>, host: &CoreHost) -> Rc<Resolver> {
+        Rc::new(Resolver { node: node.clone(), cluster_id: host.node.cluster.0, client: RefCell::default() })
+    }
+
+    async fn client(&self) -> Result<Rc<Client>, String> {
+        if let Some(client) = self.client.borrow().clone() {
+            return Ok(client);
+        }
+        let config = &self.node.config;
+        let connect =
+            PdClient::connect_with(&config.pd, config.channel_config(), config.pd_options, Some(self.cluster_id));
+        let pd =
+            executor::timeout(TIMEOUTS.retry, Box::pin(connect)).await.map_err(|_| "PD did not respond in time")?;
+        let api = if config.api == ApiMode::V2 { ApiVersion::V2 } else { ApiVersion::V1 };
+        let client = Client::new(pd.map_err(|error| error.to_string())?, config.channel_config(), api, TIMEOUTS);
+        Ok(self.client.borrow_mut().get_or_insert(Rc::new(client)).clone())
+    }
+}
+
+impl service::LockResolver for Resolver {
+    fn resolve(self: Rc<Self>, locks: Vec<LockInfo>) -> LocalFuture<Result<bool, String>> {
+        Box::pin(async move {
+            let resolution = self.client().await?.resolve_locks(&locks, LockPolicy::Wait, Extent::Keys).await;
+            Ok(resolution.map_err(|error| error.to_string())?.has_removed)
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! What readers and tenants can do to the locks and timestamps of others. All prefixes are in one region.
+
+use std::time::Duration;
+
+use base::TimeStamp;
+use bytes::Bytes;
+use proto::kvrpcpb as kv;
+use proto::tikvpb::TikvClient;
+
+use super::site::{Site, cx, is_refusal, run};
+
+/// The TTL of a transaction that runs throughout a test, in milliseconds.
+const LONG_TTL: u64 = 600_000;
+
+struct Store {
+    site: Site,
+    context: Option<kv::Context>,
+}
+
+impl Store {
+    /// `ann` writes the prefix `a`, and `reader` reads it.
+    fn start() -> Store {
+        let site = Site::start("enforce", 1, 1, 1);
+        site.administer(&[
+            "auth role grant writes readwrite --prefix a",
+            "auth role grant reads read --prefix a",
+            "auth user add ann writes",
+            "auth user add reader reads",
+        ]);
+        Store { context: site.context(), site }
+    }
+
+    fn client(&self, user: &str) -> TikvClient<net::Channel> {
+        TikvClient::new(self.site.node(user))
+    }
+
+    /// Prewrites the keys, of which the first is the primary, and returns the start timestamp.
+    async fn prewrite(&self, keys: &[&'static str], lock_ttl: u64, use_async_commit: bool) -> u64 {
+        let (start_version, keys) = (self.site.timestamp().await, bytes_of(keys));
+        let put = |key: &Bytes| kv::Mutation { key: key.clone(), value: "new".into(), ..Default::default() };
+        let request = kv::PrewriteRequest {
+            context: self.context.clone(),
+            mutations: keys.iter().map(put).collect(),
+            primary_lock: keys[0].clone(),
+            secondaries: if use_async_commit { keys[1..].to_vec() } else { Vec::new() },
+            start_version,
+            lock_ttl,
+            use_async_commit,
+            ..Default::default()
+        };
+        let response = self.client("root").kv_prewrite(cx(), &request).await.expect("a response");
+        assert_eq!((response.region_error, response.errors), (None, Vec::new()));
+        start_version
+    }
+
+    async fn resolve(
+        &self,
+        user: &str,
+        start_version: u64,
+        commit_version: u64,
+        keys: &[&'static str],
+    ) -> kv::ResolveLockResponse {
+        let (context, keys) = (self.context.clone(), bytes_of(keys));
+        let request = kv::ResolveLockRequest { context, start_version, commit_version, keys, ..Default::default() };
+        let response = self.client(user).kv_resolve_lock(cx(), &request).await.expect("a response");
+        assert_eq!(response.region_error, None);
+        response
+    }
+
+    /// Asks as `reader`, with every field set so as to roll the transaction back.
+    async fn check_status(&self, primary: &'static str, lock_ts: u64) -> kv::CheckTxnStatusResponse {
+        let request = kv::CheckTxnStatusRequest {
+            context: self.context.clone(),
+            primary_key: primary.into(),
+            lock_ts,
+            current_ts: u64::MAX,
+            rollback_if_not_exist: true,
+            force_sync_commit: true,
+            ..Default::default()
+        };
+        self.client("reader").kv_check_txn_status(cx(), &request).await.expect("a response")
+    }
+
+    async fn get_at(&self, user: &str, key: &'static str, version: u64) -> kv::GetResponse {
+        let request = kv::GetRequest { context: self.context.clone(), key: key.into(), version, ..Default::default() };
+        self.client(user).kv_get(cx(), &request).await.expect("a response")
+    }
+
+    async fn states<const N: usize>(&self, keys: [&'static str; N]) -> [&'static str; N] {
+        let (now, mut states) = (self.site.timestamp().await, [""; N]);
+        for (key, state) in keys.into_iter().zip(&mut states) {
+            *state = match self.get_at("root", key, now).await {
+                response if response.error.as_ref().is_some_and(|error| error.locked.is_some()) => "locked",
+                response if response.not_found => "absent",
+                response if response.value == "new" => "committed",
+                response => panic!("{response:?}"),
+            };
+        }
+        states
+    }
+}
+
+fn bytes_of(keys: &[&'static str]) -> Vec<Bytes> {
+    keys.iter().map(|key| Bytes::from(*key)).collect()
+}
+
+#[test]
+fn a_reader_finishes_transactions_only_as_their_primaries_have_decided() {
+    run(async || {
+        let store = Store::start();
+        let start = store.prewrite(&["a1", "a2"], LONG_TTL, false).await;
+        let commit = store.site.timestamp().await;
+        for (claim, keys) in [(commit, &["a2"][..]), (0, &["a2"]), (commit, &[]), (0, &[])] {
+            assert!(is_refusal(&store.resolve("reader", start, claim, keys).await));
+        }
+        assert_eq!(store.check_status("a1", start).await.lock_ttl, LONG_TTL);
+        assert_eq!(store.states(["a1", "a2"]).await, ["locked"; 2]);
+
+        // Its primary commits, and the secondary's TTL has expired.
+        let start = store.prewrite(&["a3", "a4"], 0, false).await;
+        assert_eq!(store.resolve("root", start, store.site.timestamp().await, &["a3"]).await.error, None);
+        executor::sleep(Duration::from_millis(200)).await;
+        assert!(store.check_status("a4", start).await.error.is_some_and(|error| error.primary_mismatch.is_some()));
+        assert_eq!(store.resolve("reader", start, 0, &["a4"]).await.error, None);
+        assert_eq!(store.states(["a3", "a4"]).await, ["committed"; 2]);
+
+        // An async commit whose keys are all prewritten has committed, although one is outside the grant.
+        let start = store.prewrite(&["a5", "b5"], 0, true).await;
+        executor::sleep(Duration::from_millis(200)).await;
+        assert!(store.check_status("a5", start).await.commit_version > start);
+
+        // A primary outside the grant does not block the reader.
+        let start = store.prewrite(&["b6", "a6"], 0, false).await;
+        executor::sleep(Duration::from_millis(200)).await;
+        assert_eq!(store.check_status("b6", start).await.action(), kv::Action::TtlExpireRollback);
+        assert_eq!(store.resolve("reader", start, 0, &[]).await.error, None);
+        assert_eq!(store.states(["a6"]).await, ["absent"]);
+        assert!(store.check_status("b7", 1).await.error.is_some_and(|error| error.txn_not_found.is_some()));
+    });
+}
+
+#[test]
+fn a_resolve_without_keys_stays_inside_the_grant() {
+    run(async || {
+        let store = Store::start();
+        let start = store.prewrite(&["a1", "a2", "b1"], LONG_TTL, false).await;
+        assert_eq!(store.resolve("ann", start, store.site.timestamp().await, &[]).await.error, None);
+        assert_eq!(store.states(["a1", "a2", "b1"]).await, ["committed", "committed", "locked"]);
+
+        let (context, start_version) = (store.context.clone(), store.site.timestamp().await);
+        let lock = |key| kv::Mutation { op: kv::Op::PessimisticLock.into(), key, ..Default::default() };
+        let request = kv::PessimisticLockRequest {
+            context: context.clone(),
+            mutations: bytes_of(&["a3", "b3"]).into_iter().map(lock).collect(),
+            primary_lock: "b3".into(),
+            start_version,
+            for_update_ts: start_version,
+            lock_ttl: LONG_TTL,
+            ..Default::default()
+        };
+        store.client("root").kv_pessimistic_lock(cx(), &request).await.expect("a response");
+        let rollback = kv::PessimisticRollbackRequest {
+            context: context.clone(),
+            start_version,
+            for_update_ts: u64::MAX,
+            keys: Vec::new(),
+        };
+        store.client("ann").kv_pessimistic_rollback(cx(), &rollback).await.expect("a response");
+        let scan = kv::ScanLockRequest { context, max_version: start_version, ..Default::default() };
+        let left = store.client("root").kv_scan_lock(cx(), &scan).await.expect("a response").locks;
+        assert_eq!(Vec::from_iter(left.into_iter().map(|lock| lock.key)), ["b1", "b3"]);
+    });
+}
+
+#[test]
+fn a_tenant_cannot_read_in_the_future() {
+    run(async || {
+        let store = Store::start();
+        let now = store.site.timestamp().await;
+        assert!(store.get_at("ann", "a", now).await.not_found);
+        assert!(store.get_at("ann", "a", u64::MAX).await.not_found);
+        let future = TimeStamp::from_millis(TimeStamp(now).millis() + 50_000).0;
+        assert!(is_refusal(&store.get_at("ann", "a", future).await));
+        assert!(store.get_at("root", "a", future).await.not_found, "the node itself accepts a minute of drift");
+    });
+}

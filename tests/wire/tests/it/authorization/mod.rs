@@ -1,0 +1,10 @@
+//! Authorization on real clusters, with one certificate per user.
+
+mod administration;
+mod client_go;
+mod forwarding;
+mod locks;
+mod matrix;
+mod requests;
+mod site;
+mod timed;
