@@ -28,7 +28,7 @@ sys.stdin.read()
 
 @dataclass(frozen=True)
 class Kms:
-    """A running mock. It checks no signature, and tells a wrong key from the right one only by ID or ARN, not by alias."""
+    """A running mock. It checks no signature. A wrong key shows only if it is named by ID or ARN, not by alias."""
 
     endpoint: str
     region: str = "eu-west-1"

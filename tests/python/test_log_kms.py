@@ -60,7 +60,9 @@ def test_a_log_is_written_and_restored_with_a_kms_key(start, cluster, kms, tmp_p
 
     def apply(*master_keys):
         meta = {"name": path, "cf": "write", "restore_ts": 2**63, "sha256": part.sha256, "file_encryption_info": info}
-        request = sst.ApplyRequest(meta=meta, storage_backend={"local": {"path": str(tmp_path)}}, master_keys=master_keys)
+        request = sst.ApplyRequest(
+            meta=meta, storage_backend={"local": {"path": str(tmp_path)}}, master_keys=master_keys
+        )
         client = cluster.client(key)
         return ImportStub(client.store.channel).Apply(client.filled(request), timeout=60).error.message
 
