@@ -181,6 +181,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found invalid certificate files"
 
+      - alert: BasaltCertificateExpiring
+        expr: |
+          min by (cluster, instance, file) (
+            basalt_net_tls_expiry_timestamp_seconds or pd_net_tls_expiry_timestamp_seconds
+          ) - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.file }} file of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+
+      - alert: BasaltCertificateAlmostExpired
+        expr: |
+          min by (cluster, instance, file) (
+            basalt_net_tls_expiry_timestamp_seconds or pd_net_tls_expiry_timestamp_seconds
+          ) - time() < 2 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.file }} file of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+
       - alert: BasaltClockStepped
         expr: increase(pd_clock_steps_backward_total[10m]) + increase(pd_clock_steps_forward_total[10m]) > 0
         labels: {severity: warning}

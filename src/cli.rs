@@ -35,6 +35,8 @@ pub enum Command {
     Backup(Box<crate::backup::BackupArgs>),
     /// Restore a backup of raw or transactional keys.
     Restore(Box<crate::backup::RestoreArgs>),
+    /// Create a CA and the certificates of a cluster, and issue or renew certificates.
+    Cert(crate::cert::CertArgs),
     /// Benchmark a cluster and this machine.
     Perf(PerfArgs),
 }
@@ -66,6 +68,9 @@ pub struct DevArgs {
     /// Configuration file of the nodes (TOML, with TiKV's key names). PD uses the same certificates.
     #[arg(long)]
     pub config: Option<PathBuf>,
+    /// Use mutual TLS, with the CA and the certificate `node` that `basalt cert init` has written to this directory.
+    #[arg(long, value_name = "DIR")]
+    pub certs: Option<PathBuf>,
     /// Inject a Raft log fault into the nodes, to verify that a test detects it.
     #[arg(long, alias = "plant", default_value = "none", hide = true)]
     pub inject_fault: String,

@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use basalt::cert::{self, Directory};
 use basalt::cli::DevArgs;
 use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine, Role, refuse_foreign_data};
 use serde_json::Value;
@@ -33,7 +34,10 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     if args.die_with_parent {
         executor::die_with_parent()?;
     }
-    let config = Config::load(args.config.as_deref())?;
+    let mut config = Config::load(args.config.as_deref())?;
+    if let Some(dir) = &args.certs {
+        use_certificates(dir, &mut config)?;
+    }
     if args.pd_port.checked_add(args.pds.saturating_sub(1)).is_none() {
         bail!("--pd-port {} leaves too few ports for --pds {}; use a lower port", args.pd_port, args.pds);
     }
@@ -49,7 +53,7 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
                 // Install the signal handlers first: the parent process may send SIGTERM right after this output.
                 drop(executor::shutdown_signal());
                 println!("{ready}");
-                print_hints(&ready, &config);
+                print_hints(&ready, &args, &config);
                 supervise(&mut children).await
             }
             Err(error) => Err(error),
@@ -57,6 +61,18 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
         stop(&mut children).await;
         result
     })
+}
+
+fn use_certificates(dir: &Path, config: &mut Config) -> Result<()> {
+    let paths = [&config.ca_path, &config.cert_path, &config.key_path];
+    ensure!(
+        paths.iter().all(|path| path.as_os_str().is_empty()),
+        "both --certs and the configuration name certificates; remove one of them"
+    );
+    let tls = Directory(dir.into()).tls(cert::NODE);
+    tls.clone().load().context("--certs needs a directory of `basalt cert init`")?;
+    (config.ca_path, config.cert_path, config.key_path) = (tls.ca_path, tls.cert_path, tls.key_path);
+    Ok(())
 }
 
 async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> Result<Value> {
@@ -69,6 +85,10 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> 
     let mut nodes = Vec::new();
     for number in 1..=args.nodes {
         let mut command = node_command(args, &binary, &data_dir, number, &pd_address);
+        if args.certs.is_some() {
+            let paths = [("CA", &config.ca_path), ("CERT", &config.cert_path), ("KEY", &config.key_path)];
+            command.envs(paths.map(|(name, path)| (format!("BASALT_SECURITY__{name}_PATH"), path)));
+        }
         if let Some(name) = config.log_filename.file_name().filter(|_| args.nodes > 1) {
             // Each node rotates its own file.
             command
@@ -215,7 +235,7 @@ async fn stop(children: &mut [Process]) {
     }
 }
 
-fn print_hints(ready: &Value, config: &Config) {
+fn print_hints(ready: &Value, args: &DevArgs, config: &Config) {
     let ready = &ready["ready"];
     let pd = ready["pd"].as_str().unwrap_or_default();
     eprintln!("placement driver  {pd}");
@@ -226,7 +246,7 @@ fn print_hints(ready: &Value, config: &Config) {
         eprintln!("node {:<13}{}   status page {}", node["store_id"].to_string(), text("address"), text("status"));
     }
     let binary = std::env::current_exe().map_or_else(|_| "basalt".into(), |path| path.display().to_string());
-    let flags = config.tls().flags();
+    let flags = args.certs.clone().map_or_else(|| config.tls(), |dir| Directory(dir).tls(cert::ADMIN)).flags();
     let flags: String = flags.iter().map(|flag| format!(" {}", flag.to_string_lossy())).collect();
     let ctl = format!("{binary} ctl --pd {pd}{flags}");
     eprintln!("try               {ctl} put hello world && {ctl} get hello");

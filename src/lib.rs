@@ -2,6 +2,7 @@
 //! unit tests of this library compile without them.
 
 pub mod backup;
+pub mod cert;
 pub mod cli;
 pub mod config;
 pub mod ctl;

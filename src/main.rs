@@ -40,6 +40,7 @@ fn run() -> Result<()> {
         Command::Ctl(args) => ctl::run(args, <Cli as clap::CommandFactory>::command),
         Command::Backup(args) => basalt::backup::run_backup(*args),
         Command::Restore(args) => basalt::backup::run_restore(*args),
+        Command::Cert(args) => basalt::cert::run(args),
         Command::Perf(args) => {
             let shard::ShardConfig { flush_at_bytes, backup, .. } = Default::default();
             let early_flush_bytes = |bytes| shard::ShardConfig::default().early_flush_bytes(bytes);

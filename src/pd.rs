@@ -24,6 +24,7 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
     let (member, notes) = MemberConfig::load(&args)?;
     let launch = Launch { role: Role::Pd, args: &args.common, config: &member.shared, notes: &notes };
     if args.common.config_check {
+        pd::check_group(&member.server)?;
         return launch.check();
     }
     member.check_required()?;

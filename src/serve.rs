@@ -23,6 +23,8 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     let (config, notes) = Config::for_node(&args)?;
     let launch = Launch { role: Role::Node, args: &args.common, config: &config, notes: &notes };
     if args.common.config_check {
+        Sizing::new(&config, &Machine::detect(), args.cores, NodeIdent::stored_shards(&config.data_dir))?;
+        config.listen_addresses()?;
         return launch.check();
     }
     if args.config_info.is_some() {

@@ -32,4 +32,4 @@ pub use config::{ANNOUNCED_VERSION, PdConfig, ProcessConfig};
 pub use error::{GroupError, PdError};
 pub use member::metric_families;
 pub use metrics::PdMetrics;
-pub use server::{PdServer, run};
+pub use server::{PdServer, check_group, run};

@@ -203,12 +203,21 @@ async fn accept(listener: TcpListener, server: Server) {
     }
 }
 
+/// Refuses the settings of a group that a start would refuse.
+pub fn check_group(config: &PdConfig) -> Result<(), GroupError> {
+    initial_cluster(config).map(drop)
+}
+
+fn initial_cluster(config: &PdConfig) -> Result<Option<InitialCluster>, GroupError> {
+    (config.initial_cluster.len() > 1).then(|| InitialCluster::from_config(config)).transpose()
+}
+
 /// Loads or creates the persistent state, and collects the member URLs known from other sources.
 async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(LocalInfo, PersistentState), PdError> {
     if let Some((path, offset)) = &recovered.torn_tail {
         tracing::warn!(path = %path.display(), offset, "discarded a torn, unacknowledged record at the end of the journal");
     }
-    let initial = (config.initial_cluster.len() > 1).then(|| InitialCluster::from_config(config)).transpose()?;
+    let initial = initial_cluster(config)?;
     let is_new = recovered.image.is_none() && recovered.records.is_empty();
     if is_new && config.force_new_cluster.is_some() {
         return Err(GroupError::NothingToForce.into());

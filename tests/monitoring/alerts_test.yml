@@ -171,6 +171,22 @@ tests:
           - {labels: '{cluster="bad",alertname="BasaltClockStepped"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltRestarting"}', value: 2}
 
+  - name: certificates
+    interval: 1m
+    input_series:
+      # The test's time starts at 0. These expire after 13 days, 1 day and 15 days.
+      - {series: 'basalt_net_tls_expiry_timestamp_seconds{cluster="bad",instance="a",file="ca"}', values: 1123200x5}
+      - {series: 'pd_net_tls_expiry_timestamp_seconds{cluster="bad",instance="p",file="cert"}', values: 86400x5}
+      - {series: 'pd_net_tls_expiry_timestamp_seconds{cluster="good",instance="p",file="ca"}', values: 1296000x5}
+      # A renewal.
+      - {series: 'basalt_net_tls_expiry_timestamp_seconds{cluster="good",file="cert"}', values: 86400x3 31536000x1}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{cluster="bad",alertname="BasaltCertificateAlmostExpired"}', value: 1}
+          - {labels: '{cluster="bad",alertname="BasaltCertificateExpiring"}', value: 2}
+
   - name: change feeds
     interval: 1m
     input_series:

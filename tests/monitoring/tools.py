@@ -30,7 +30,7 @@ def succeed(*command, **options) -> str:
 
 
 def create_certificates(folder: Path, *names: str) -> None:
-    """Writes ca.pem, and NAME.pem and NAME-key.pem for each common name, as docs/security.md describes."""
+    """Writes ca.pem, and NAME.pem and NAME-key.pem for each common name, with OpenSSL."""
     folder.mkdir()
     request = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     signed = ["-CA", "ca.pem", "-CAkey", "ca-key.pem", "-addext", "basicConstraints=CA:FALSE"]

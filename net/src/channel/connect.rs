@@ -167,7 +167,10 @@ async fn connect(channel: Weak<super::Inner>, done: Rc<Notify>) {
         let is_current = matches!(&connection.state, State::Up(connected) if connected.id == id);
         // A server that closes without sending a byte has rejected the connection, so the backoff applies.
         let closed_early = !exit.has_read && executor::now().since(started) < channel.config.backoff_max;
-        if is_current && closed_early {
+        let needs_tls = exit.error.as_ref().filter(|error| error.reason() == Some(h2::Reason::INADEQUATE_SECURITY));
+        if let Some(error) = needs_tls.filter(|_| is_current) {
+            connection.record_failure(crate::grpc::status::from_h2(error), &channel.config);
+        } else if is_current && closed_early {
             let why = exit.error.map(|error| format!(": {error}")).unwrap_or_default();
             let status = Status::unavailable(format!("the server closed the connection immediately{why}"));
             connection.record_failure(status, &channel.config);

@@ -72,11 +72,15 @@ pub(crate) fn from_h2(error: &h2::Error) -> Status {
         Some(Reason::REFUSED_STREAM) => Code::Unavailable,
         Some(Reason::CANCEL) => Code::Cancelled,
         Some(Reason::ENHANCE_YOUR_CALM) => Code::ResourceExhausted,
-        Some(Reason::INADEQUATE_SECURITY) => Code::PermissionDenied,
+        Some(Reason::INADEQUATE_SECURITY) if error.is_reset() => Code::PermissionDenied,
         Some(_) if error.is_reset() => Code::Internal,
         _ => Code::Unavailable,
     };
-    Status::new(code, format!("HTTP/2: {error}"))
+    let text = error.to_string();
+    // h2 prints the debug data of a GOAWAY frame as a byte string. A server gives the cause and the remedy there.
+    let cause =
+        text.split_once(" (b\"").and_then(|(_, data)| data.strip_suffix("\")")).filter(|data| data.contains("; "));
+    Status::new(code, cause.filter(|_| error.is_go_away()).map_or_else(|| format!("HTTP/2: {text}"), str::to_owned))
 }
 
 #[cfg(test)]

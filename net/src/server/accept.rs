@@ -3,9 +3,9 @@
 //! ```text
 //!   beyond the limit and its reserve, or draining ──> refused
 //!   first byte 0x16 ── TLS configured? ── yes ─> handshake ─> first decrypted bytes ─┐
-//!                                      └─ no ──> closed and logged                   │
+//!                                      └─ no ──> refused and logged                  │
 //!   other first byte ─ TLS configured? ── no ───────────────────────────────────────>┴─> HTTP/2 or HTTP/1.1
-//!                                      └─ yes ─> closed and logged
+//!                                      └─ yes ─> refused and logged
 //! ```
 
 use super::connection::{CloseReason, Connection};
@@ -23,6 +23,7 @@ use base::Instant;
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use futures_util::future::{Either, select};
+use h2::Reason;
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
@@ -30,14 +31,10 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The frames for a refused connection: empty SETTINGS and GOAWAY. The last byte of the error code is appended.
-const GO_AWAY: [u8; 25] = [
-    0, 0, 0, 4, 0, 0, 0, 0, 0, // SETTINGS
-    0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, // GOAWAY
-];
-/// The GOAWAY error codes for a shutdown and for the connection limit.
-const NO_ERROR: u8 = 0;
-const ENHANCE_YOUR_CALM: u8 = 11;
+/// What a refused client is told. The log gives the same causes.
+const AT_LIMIT: &str = "the server has reached its connection limit; close idle clients, or raise its max-connections";
+const TLS_REQUIRED: &str = "this port requires TLS; give the client a CA, a certificate and a key";
+const TLS_NOT_CONFIGURED: &str = "this port does not use TLS; configure certificates on both sides or on neither";
 /// The refusal for a TLS connection: a fatal `internal_error` alert. TLS has no more specific alert.
 const TLS_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
 /// How long a refused client has to read the refusal, and how many refused connections may stay open for that at a
@@ -67,7 +64,7 @@ impl Server {
         let excess = shared.metrics.connections.get().checked_sub(shared.config.connections_max);
         let provisional = excess.and_then(|excess| shared.reserve.admit(excess >= shared.config.reserved_connections));
         if (excess.is_some() && provisional.is_none()) || shared.is_draining() {
-            self.send_refusal(&mut stream).await;
+            self.refuse_connection(&mut stream, peer).await;
             return;
         }
         let _open = OpenConnection::new(shared);
@@ -98,9 +95,22 @@ impl Server {
                 }
             }
             (Sniffed::Tls(_), None) => {
-                self.record_tls_refusal(peer, &"the client uses TLS, but no certificates are configured")
+                let reason = "the client uses TLS, but no certificates are configured; \
+                              configure them on both sides or on neither";
+                self.record_tls_refusal(peer, &reason);
+                self.send_refusal(&mut stream, &bad_request(TLS_NOT_CONFIGURED)).await;
             }
-            (_, Some(_)) => self.record_tls_refusal(peer, &"client rejected: it does not speak TLS, which is required"),
+            (first, Some(_)) => {
+                self.record_tls_refusal(
+                    peer,
+                    &format_args!("client rejected: it does not speak TLS, but {TLS_REQUIRED}"),
+                );
+                let refusal = match first {
+                    Sniffed::Http2(_) => go_away(Reason::INADEQUATE_SECURITY, TLS_REQUIRED),
+                    _ => bad_request(TLS_REQUIRED),
+                };
+                self.send_refusal(&mut stream, &refusal).await;
+            }
             (first, None) => self.serve_http(stream, first, Client { peer, caller: None }, admission).await,
         }
     }
@@ -197,19 +207,27 @@ impl Server {
         self.shared.refusal_log.log(peer, reason);
     }
 
-    /// Sends a best-effort refusal to a connection that is over the limit or arrives during a shutdown.
-    async fn send_refusal(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) {
+    /// Refuses a connection that is over the limit or arrives during a shutdown.
+    async fn refuse_connection(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin), peer: Option<SocketAddr>) {
         let shared = &self.shared;
         add(&shared.metrics.connections_refused_total, 1);
+        if !shared.is_draining() {
+            shared.refusal_log.log(peer, &AT_LIMIT);
+        }
+        let refusal = match (&shared.config.tls, shared.is_draining()) {
+            (Some(_), _) => TLS_ALERT.to_vec(),
+            (None, true) => go_away(Reason::NO_ERROR, ""),
+            (None, false) => go_away(Reason::ENHANCE_YOUR_CALM, AT_LIMIT),
+        };
+        self.send_refusal(stream, &refusal).await;
+    }
+
+    /// Makes a best effort to send the last bytes of a refused connection.
+    async fn send_refusal(&self, stream: &mut (impl AsyncRead + AsyncWrite + Unpin), refusal: &[u8]) {
+        let shared = &self.shared;
         if shared.refusals.get() < REFUSALS_MAX {
-            let refusal = if shared.config.tls.is_some() {
-                TLS_ALERT.to_vec()
-            } else {
-                let reason = if shared.is_draining() { NO_ERROR } else { ENHANCE_YOUR_CALM };
-                [&GO_AWAY[..], &[reason]].concat()
-            };
             add(&shared.refusals, 1);
-            let written = executor::timeout(REFUSAL_TIMEOUT, stream.write_all(&refusal)).await;
+            let written = executor::timeout(REFUSAL_TIMEOUT, stream.write_all(refusal)).await;
             if matches!(written, Ok(Ok(()))) {
                 http1::linger(stream, REFUSAL_TIMEOUT).await;
             }
@@ -226,4 +244,18 @@ impl Server {
             sub(&shared.refusals, 1);
         }
     }
+}
+
+/// Returns an empty SETTINGS frame, and a GOAWAY frame with `text` as its debug data.
+fn go_away(reason: Reason, text: &str) -> Vec<u8> {
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    /// The type, flags and stream of the frame, and the last stream that was processed.
+    const GO_AWAY: [u8; 10] = [7, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let length = (8 + text.len() as u32).to_be_bytes();
+    [&SETTINGS, &length[1..], &GO_AWAY, &u32::from(reason).to_be_bytes(), text.as_bytes()].concat()
+}
+
+fn bad_request(text: &str) -> Vec<u8> {
+    let headers = format!("content-type: text/plain\r\ncontent-length: {}\r\nconnection: close", text.len() + 1);
+    format!("HTTP/1.1 400 Bad Request\r\n{headers}\r\n\r\n{text}\n").into()
 }

@@ -1,6 +1,8 @@
 //! Loads certificate files into rustls configurations.
 
 use super::allowed_names::AllowedNames;
+use super::certificate::{self, Expiry};
+use super::explain;
 use super::reload::Tls;
 use rustls::client::Resumption;
 use rustls::crypto::ring;
@@ -9,7 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,6 +49,15 @@ pub enum TlsError {
     /// A file has invalid contents.
     #[error("{}: {reason}", path.display())]
     Invalid { path: PathBuf, reason: String },
+    /// A certificate is valid only from `not_before`, in seconds since the Unix epoch.
+    #[error("{}: {reason}", path.display())]
+    NotYetValid { path: PathBuf, reason: String, not_before: u64 },
+}
+
+impl TlsError {
+    pub(super) fn invalid(path: &Path, reason: impl ToString) -> TlsError {
+        TlsError::Invalid { path: path.to_owned(), reason: reason.to_string() }
+    }
 }
 
 /// The server and client configurations from one load of the files.
@@ -55,6 +66,9 @@ pub(super) struct RustlsConfigs {
     pub(super) server: Arc<ServerConfig>,
     pub(super) http1_client: Arc<ClientConfig>,
     pub(super) http2_client: Arc<ClientConfig>,
+    pub(super) expiry: Expiry,
+    /// Why a peer with the same CA file would refuse this certificate. A tool's certificate may well have another CA.
+    pub(super) distrust: Option<String>,
 }
 
 /// The protocol that a client speaks. It offers no other, because a server may hold it to its offer.
@@ -93,7 +107,7 @@ impl TlsConfig {
     /// Loads the files, or returns `None` if TLS is off. This blocks, so call it at startup or on the blocking pool.
     ///
     /// # Errors
-    /// Fails if a path is missing, or if a file is unreadable or invalid.
+    /// Fails if a path is missing, if a file is unreadable or invalid, or if a certificate is not valid now.
     pub fn load(self) -> Result<Option<Tls>, TlsError> {
         if !self.is_enabled() {
             return Ok(None);
@@ -113,70 +127,84 @@ impl TlsConfig {
     pub(super) fn build_configs(&self) -> Result<RustlsConfigs, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
-        let roots = Arc::new(self.root_store()?);
-        let chain = certificates(&self.cert_path)?;
+        let (authorities, chain) = (certificates(&self.ca_path)?, certificates(&self.cert_path)?);
+        let now = executor::unix_time().seconds();
+        let expiry = certificate::check((&self.cert_path, &chain), (&self.ca_path, &authorities), now)?;
+        let roots = Arc::new(self.root_store(authorities)?);
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key_path)?)
-            .map_err(|error| invalid_file(&self.key_path, format!("no private key found: {error}")))?;
+            .map_err(|error| TlsError::invalid(&self.key_path, format!("no private key found: {error}")))?;
 
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let verifier = verifier.build().map_err(|error| invalid_file(&self.ca_path, error.to_string()))?;
+        let verifier = verifier.build().map_err(|error| TlsError::invalid(&self.ca_path, error))?;
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(now));
+        let distrust = verifier.verify_client_cert(&chain[0], &chain[1..], time).err().map(|error| match error {
+            Error::InvalidCertificate(defect) => explain::of_certificate(&defect),
+            other => other.to_string(),
+        });
         let verifier: Arc<dyn ClientCertVerifier> = match self.cert_allowed_cn.as_slice() {
             [] => verifier,
             names => Arc::new(AllowedNames::new(verifier, names.to_vec())),
         };
         let mut server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&clock))
             .with_safe_default_protocol_versions()
-            .map_err(|error| invalid_file(&self.cert_path, error.to_string()))?
+            .map_err(|error| TlsError::invalid(&self.cert_path, error))?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(|error| self.key_mismatch(&error))?;
+            .map_err(|error| self.unusable_pair(&error))?;
         server.alpn_protocols = vec![Alpn::Http2.name(), Alpn::Http1.name()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
         let mut client = ClientConfig::builder_with_details(provider, clock)
             .with_safe_default_protocol_versions()
-            .map_err(|error| invalid_file(&self.cert_path, error.to_string()))?
+            .map_err(|error| TlsError::invalid(&self.cert_path, error))?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key)
-            .map_err(|error| self.key_mismatch(&error))?;
+            .map_err(|error| self.unusable_pair(&error))?;
         client.resumption = Resumption::disabled();
         let [http1_client, http2_client] = [Alpn::Http1, Alpn::Http2].map(|protocol| {
             client.alpn_protocols = vec![protocol.name()];
             Arc::new(client.clone())
         });
-        Ok(RustlsConfigs { server: Arc::new(server), http1_client, http2_client })
+        Ok(RustlsConfigs { server: Arc::new(server), http1_client, http2_client, expiry, distrust })
     }
 
-    fn root_store(&self) -> Result<RootCertStore, TlsError> {
+    fn root_store(&self, authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, TlsError> {
         let mut store = RootCertStore::empty();
-        for certificate in certificates(&self.ca_path)? {
-            store.add(certificate).map_err(|error| invalid_file(&self.ca_path, error.to_string()))?;
+        for certificate in authorities {
+            store.add(certificate).map_err(|error| TlsError::invalid(&self.ca_path, error))?;
         }
         Ok(store)
     }
 
-    fn key_mismatch(&self, error: &rustls::Error) -> TlsError {
-        let reason = format!("the certificate does not match the key in {}: {error}", self.key_path.display());
-        invalid_file(&self.cert_path, reason)
+    fn unusable_pair(&self, error: &Error) -> TlsError {
+        match error {
+            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+                let key = self.key_path.display();
+                TlsError::invalid(&self.cert_path, format!("the certificate does not match the key in {key}"))
+            }
+            Error::InvalidCertificate(defect) => {
+                TlsError::invalid(&self.cert_path, format!("invalid certificate: {}", explain::of_certificate(defect)))
+            }
+            _ => TlsError::invalid(
+                &self.key_path,
+                format!("the key is malformed or unsupported; {}", explain::KEY_TYPES),
+            ),
+        }
     }
 }
 
 /// Reads the certificates in a file. Fails if there are none.
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(invalid_file(path, "no certificate found".to_owned())),
-        found => found.map_err(|error| invalid_file(path, error.to_string())),
+        Ok(found) if found.is_empty() => Err(TlsError::invalid(path, "no certificate found")),
+        found => found.map_err(|error| TlsError::invalid(path, error)),
     }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     std::fs::read(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
-}
-
-fn invalid_file(path: &Path, reason: String) -> TlsError {
-    TlsError::Invalid { path: path.to_owned(), reason }
 }
 
 /// Checks certificate validity periods against the executor's clock.

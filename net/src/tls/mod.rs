@@ -16,11 +16,14 @@
 //! This module uses only the executor's clock, and never logs a key.
 
 mod allowed_names;
+mod certificate;
 mod common_name;
 mod config;
+mod explain;
 mod reload;
 mod stream;
 
+pub use certificate::{CertificateInfo, Expiry};
 pub use common_name::user_of_certificate;
 pub(crate) use config::Alpn;
 pub use config::{TlsConfig, TlsError};

@@ -1,6 +1,8 @@
 //! The current certificates, and their reloading.
 
+use super::certificate::Expiry;
 use super::config::{Alpn, RustlsConfigs, TlsConfig, TlsError};
+use base::metrics::Samples;
 use executor::Class;
 use rustls::{ClientConfig, ServerConfig};
 use std::os::unix::fs::MetadataExt;
@@ -32,13 +34,15 @@ struct Shared {
     refused_total: AtomicU64,
 }
 
-/// The numbers of reloads since the certificates were first loaded.
+/// The numbers of reloads since the certificates were first loaded, and the expiry of the current ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReloadCounts {
     /// Reloads that installed new certificates.
     pub swapped: u64,
     /// Reloads that found invalid files and kept the old certificates.
     pub refused: u64,
+    /// When the current certificates expire.
+    pub expiry: Expiry,
 }
 
 /// The file versions seen by earlier checks.
@@ -46,6 +50,8 @@ struct SeenVersions {
     loaded: FileVersions,
     /// The versions that failed to load. They are not retried or logged again.
     invalid: Option<FileVersions>,
+    /// The exception: the Unix time from which their certificates are valid.
+    retry_at: Option<u64>,
 }
 
 /// The result of checking the certificate files.
@@ -89,7 +95,7 @@ impl Tls {
         // Take the versions before reading, so that the next check detects a change in between.
         let loaded = config.paths().map(FileVersion::of);
         let current = Mutex::new(config.build_configs()?);
-        let versions = Mutex::new(SeenVersions { loaded, invalid: None });
+        let versions = Mutex::new(SeenVersions { loaded, invalid: None, retry_at: None });
         let shared = Shared {
             config,
             current,
@@ -106,11 +112,12 @@ impl Tls {
         ReloadCounts {
             swapped: self.0.swapped_total.load(Ordering::Relaxed),
             refused: self.0.refused_total.load(Ordering::Relaxed),
+            expiry: lock(&self.0.current).expiry,
         }
     }
 
-    /// Reloads all files if any has changed. Invalid files, such as a new certificate with the old key, leave the
-    /// current certificates in use. They are logged once, and retried when they change again.
+    /// Reloads all files if any has changed. Invalid files, such as an expired certificate or a new one with the old
+    /// key, leave the current certificates in use. They are logged once, and retried when they change or become valid.
     ///
     /// This blocks on file I/O, so do not call it on a core. Servers and channels call it automatically.
     pub fn reload_if_changed(&self) -> Reload {
@@ -120,19 +127,21 @@ impl Tls {
             versions.invalid = None;
             return Reload::Unchanged;
         }
-        if versions.invalid == Some(seen) {
+        if versions.invalid == Some(seen) && versions.retry_at.is_none_or(|at| executor::unix_time().seconds() < at) {
             return Reload::Unchanged;
         }
-        match self.0.config.build_configs() {
+        match self.0.config.build_configs().and_then(|configs| self.refuse_distrusted(configs)) {
             Ok(configs) => {
                 *lock(&self.0.current) = configs;
-                *versions = SeenVersions { loaded: seen, invalid: None };
+                *versions = SeenVersions { loaded: seen, invalid: None, retry_at: None };
                 self.0.swapped_total.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(certificate = %self.0.config.cert_path.display(), "reloaded the TLS certificates");
                 Reload::Swapped
             }
             Err(error) => {
                 versions.invalid = Some(seen);
+                versions.retry_at =
+                    if let TlsError::NotYetValid { not_before, .. } = error { Some(not_before) } else { None };
                 self.0.refused_total.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(%error, "failed to reload the TLS certificates; keeping the old ones");
                 Reload::Refused
@@ -140,9 +149,17 @@ impl Tls {
         }
     }
 
+    /// A certificate that the CA file accepts is not replaced by one that it refuses.
+    fn refuse_distrusted(&self, new: RustlsConfigs) -> Result<RustlsConfigs, TlsError> {
+        match new.distrust.as_ref().filter(|_| lock(&self.0.current).distrust.is_none()) {
+            Some(why) => Err(TlsError::invalid(&self.0.config.cert_path, format!("peers would refuse it: {why}"))),
+            None => Ok(new),
+        }
+    }
+
     /// Checks the files on the blocking pool, at most once per second. Each new connection calls it before its
-    /// handshake.
-    pub(crate) async fn refresh(&self) {
+    /// handshake, and each scrape of the metrics.
+    pub async fn refresh(&self) {
         let now = executor::now();
         let next = self.0.next_check.load(Ordering::Relaxed);
         let claim = (now + CHECK_INTERVAL).0;
@@ -171,10 +188,14 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 base::metrics! {
-    /// The certificate reloads of a process.
+    /// The certificates of a process, and their reloads.
     pub const TLS_RELOAD_METRICS("basalt_net_", []) = |counts: ReloadCounts| {
         Counter tls_reloads_total "Reloads that installed new certificates." = counts.swapped;
         Counter tls_reloads_refused_total "Reloads that kept the old certificates: invalid files." = counts.refused;
+        Gauge tls_expiry_timestamp_seconds["file"] "The Unix time at which the certificate (`cert`) or its CA (`ca`) expires."
+            = Samples::labelled([("cert", counts.expiry.certificate), ("ca", counts.expiry.ca)]
+                .into_iter()
+                .filter_map(|(file, time)| Some(([file], time?))));
     }
 }
 
@@ -202,7 +223,7 @@ mod tests {
         assert_eq!(tls.clone().reload_if_changed(), Reload::Swapped);
         assert!(!Arc::ptr_eq(&first, &tls.server()), "clones share the certificates");
         assert_eq!(tls.reload_if_changed(), Reload::Unchanged);
-        assert_eq!(tls.reloads(), ReloadCounts { swapped: 1, refused: 2 });
+        assert_eq!((tls.reloads().swapped, tls.reloads().refused), (1, 2));
     }
 
     #[test]

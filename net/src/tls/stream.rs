@@ -11,7 +11,7 @@ use crate::socket::ReadBuffer;
 use bytes::{Buf, Bytes};
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use rustls::pki_types::ServerName;
-use rustls::{CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig, ServerConnection};
+use rustls::{ClientConfig, ClientConnection, Connection, Error, ServerConfig, ServerConnection};
 use std::future::poll_fn;
 use std::io::{self, IoSlice, Read, Write};
 use std::pin::Pin;
@@ -128,7 +128,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
         self.session.process_new_packets().map(drop).map_err(|error| {
             self.read_error = Some(error.clone());
             self.input = None;
-            to_io_error(error)
+            to_io_error(&error, self.session.is_handshaking())
         })
     }
 
@@ -156,7 +156,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
                 Ok(read) => out.advance(read),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     if let Some(error) = &self.read_error {
-                        return Err(to_io_error(error.clone()));
+                        return Err(to_io_error(error, false));
                     }
                     if !self.has_input() {
                         return Ok(Drained::Empty);
@@ -261,13 +261,8 @@ fn or_would_block<T>(polled: Poll<io::Result<T>>) -> io::Result<T> {
     }
 }
 
-/// Converts a rustls error to a readable message. rustls formats custom certificate errors with `Debug`.
-fn to_io_error(error: Error) -> io::Error {
-    let text = match &error {
-        Error::InvalidCertificate(CertificateError::Other(reason)) => format!("invalid peer certificate: {reason}"),
-        _ => error.to_string(),
-    };
-    io::Error::new(io::ErrorKind::InvalidData, text)
+fn to_io_error(error: &Error, is_handshaking: bool) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, super::explain::describe(error, is_handshaking))
 }
 
 #[cfg(test)]

@@ -316,17 +316,20 @@ fn a_channel_rejects_untrusted_servers() {
     let fixture = Fixture::new();
     let (ours, other_ca) = (&fixture.authority, Authority::new("stranger"));
     let foreign = Files::new(&other_ca, &other_ca.sign(&CertificateSpec::default()));
-    let expired = Files::new(ours, &ours.sign(&CertificateSpec { is_expired: true, ..CertificateSpec::default() }));
+    // A certificate that has expired already would not load.
+    let lifetime = Duration::from_secs(3);
+    let expired = Files::new(ours, &ours.sign_for(&CertificateSpec::default(), lifetime));
     let elsewhere =
         Files::new(ours, &ours.sign(&CertificateSpec { hosts: &["elsewhere.example"], ..CertificateSpec::default() }));
     let cases = [
-        ("wrong authority", &foreign, "UnknownIssuer"),
-        ("expired", &expired, "expired"),
-        ("another host's certificate", &elsewhere, "not valid for name"),
+        ("wrong authority", foreign.tls(&[]), "UnknownIssuer: no trusted CA has signed it"),
+        ("expired", expired.tls(&[]), "it expired at 2"),
+        ("another host's certificate", elsewhere.tls(&[]), "not valid for name"),
     ];
+    std::thread::sleep(lifetime + Duration::from_secs(1));
     for io in io_backends() {
-        for (name, files, reason) in cases {
-            let server = TestServer::start(io, secured(files.tls(&[])));
+        for (name, tls, reason) in &cases {
+            let server = TestServer::start(io, secured(tls.clone()));
             let (address, tls) = (server.address.to_string(), fixture.files.tls(&[]));
             let status = failed(io, move || secure_channel(&address, tls));
             assert_eq!(status.code, Code::Unavailable, "{name}: {status}");
@@ -353,12 +356,13 @@ fn a_channel_reports_why_the_server_rejected_it() {
         let address = server.address.to_string();
         let status = failed(io, move || Channel::new(address, ChannelConfig::default()));
         assert_eq!(status.code, Code::Unavailable, "plaintext to a TLS port: {status}");
+        assert!(status.message.starts_with("this port requires TLS"), "{status}");
 
         let plain = TestServer::start(io, ServerConfig::default());
         let (address, tls) = (plain.address.to_string(), fixture.files.tls(&[]));
         let status = failed(io, move || secure_channel(&address, tls));
         assert_eq!(status.code, Code::Unavailable, "TLS to a plain port: {status}");
-        assert!(status.message.contains("TLS handshake"), "{status}");
+        assert!(status.message.contains("plain text during the TLS handshake"), "{status}");
 
         let address = format!("https://{}", plain.address);
         let status = failed(io, move || Channel::new(address, ChannelConfig::default()));
@@ -377,6 +381,26 @@ fn a_connection_over_the_limit_gets_a_tls_alert() {
         let error = get_page(&mut dial(server.address, &config)).expect_err("over the connection limit");
         assert!(error.contains("InternalError"), "{error}");
         get_page(&mut first).expect("a page");
+    }
+}
+
+#[test]
+fn both_sides_name_the_connection_limit() {
+    let fixture = Fixture::new();
+    for tls in [None, Some(fixture.files.tls(&[]))] {
+        let config = ServerConfig { connections_max: 1, tls: tls.clone(), ..ServerConfig::default() };
+        let server = TestServer::start(executor::IoChoice::Epoll, config);
+        let _first = TcpStream::connect(server.address).expect("the server accepts");
+        server.wait_for("connections", |open| open == 1);
+        let second = TcpStream::connect(server.address).expect("the server accepts");
+        assert!(server.log.line_about(second.local_addr().expect("connected")).contains("its connection limit"));
+        let address = server.address.to_string();
+        let status =
+            failed(executor::IoChoice::Epoll, || Channel::new(address, ChannelConfig { tls, ..Default::default() }));
+        assert!(
+            status.message.contains("its connection limit") && status.message.contains("max-connections"),
+            "{status}"
+        );
     }
 }
 

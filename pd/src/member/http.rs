@@ -27,6 +27,9 @@ impl HttpHandler for RestHandler {
         let (member, net) = (Rc::clone(&self.member), Rc::clone(&self.net));
         Box::pin(async move {
             if request.method == "GET" && request.path == "/metrics" {
+                if let Some(tls) = &member.config.server.tls {
+                    tls.refresh().await;
+                }
                 return HttpResponse::new(200, "text/plain; version=0.0.4", super::metrics::render(&member, &net));
             }
             if request.method == "GET"

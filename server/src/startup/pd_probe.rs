@@ -27,6 +27,8 @@ async fn report(config: &NodeConfig, endpoint: &str) {
     let client = PdClient::new(net::Channel::new(endpoint.to_owned(), config.channel_config()));
     let cx = CallContext::with_deadline(executor::now() + PROBE_TIMEOUT);
     let reason = match client.get_members(cx, &GetMembersRequest::default()).await {
+        // The remedy follows a semicolon.
+        Err(status) if status.message.contains("; ") => status.message,
         Err(status) => format!("{}; check the address, the TLS settings, and that PD is running", status.message),
         Ok(response) => match response.leader.as_ref().and_then(|leader| leader.client_urls.first()) {
             Some(url) => format!("this member names the leader {url}, which has not responded yet"),

@@ -153,10 +153,12 @@ impl Status {
         let port = NetMetrics::TABLE.with("basalt_net_", &["core", "port"]).read(&self.port, &["0", "status"]);
         families
             .extend(port.into_iter().filter(|family| family.name.contains("_tls_") || family.name.contains("_http")));
-        families
-            .extend(self.node.config.server.tls.iter().flat_map(|tls| TLS_RELOAD_METRICS.read(&tls.reloads(), &[])));
         let authorizer = self.node.config.server.authorizer.iter();
         families.extend(authorizer.flat_map(|authorizer| net::AUTHORIZATION_METRICS.read(authorizer, &[])));
+        if let Some(tls) = &self.node.config.server.tls {
+            tls.refresh().await;
+            families.extend(TLS_RELOAD_METRICS.read(&tls.reloads(), &[]));
+        }
         families.extend(MEMORY.read(&self.node.config.memory_budget, &[]));
         families.extend(PROCESS.read(&(), &[]));
         families.extend(IDENTITY.read(&self.ident, &[]));

@@ -2,6 +2,7 @@
 //! directly and is independent of `net`.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use rustls::pki_types::pem::PemObject as _;
@@ -59,9 +60,22 @@ impl Authority {
     /// # Panics
     /// If a host is invalid, or key generation or signing fails.
     pub fn sign(&self, spec: &CertificateSpec<'_>) -> Identity {
+        self.sign_until(spec, None)
+    }
+
+    /// Like [`sign`](Self::sign), for a certificate that expires after `lifetime`, rounded down to seconds.
+    ///
+    /// # Panics
+    /// As [`sign`](Self::sign).
+    pub fn sign_for(&self, spec: &CertificateSpec<'_>, lifetime: Duration) -> Identity {
+        self.sign_until(spec, Some(SystemTime::now() + lifetime))
+    }
+
+    fn sign_until(&self, spec: &CertificateSpec<'_>, end: Option<SystemTime>) -> Identity {
         let hosts: Vec<_> = spec.hosts.iter().map(|&host| host.to_owned()).collect();
         let mut params = CertificateParams::new(hosts).expect("names");
         params.distinguished_name.push(DnType::CommonName, spec.common_name);
+        params.not_after = end.map_or(params.not_after, Into::into);
         if spec.is_expired {
             (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
         }

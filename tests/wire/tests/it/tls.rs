@@ -149,7 +149,11 @@ fn untrusted_clients_are_rejected_and_logged_on_every_port() {
             let mut response = Vec::new();
             // A connection reset is acceptable too.
             let _ = socket.read_to_end(&mut response);
-            assert!(response.is_empty(), "{case} must get no response");
+            let response = String::from_utf8_lossy(&response);
+            assert!(
+                response.trim_end().ends_with("a certificate and a key"),
+                "{case} gets only the refusal: {response}"
+            );
             socket.local_addr().expect("connected")
         });
     }
@@ -229,14 +233,15 @@ fn untrusted_member_cannot_join_pd() {
     };
     // This member trusts the server, but the server does not trust it.
     let foreign = authority.write(&files.path().join("foreign"), &other_ca.sign("node", false), &[]);
-    let expired = authority.write(&files.path().join("expired"), &authority.sign("node", true), &[]);
     let guest = authority.write(&files.path().join("guest"), &authority.sign("guest", false), &[]);
     let cases = [
         ("foreign", "https", foreign.flags(), "UnknownIssuer"),
-        ("expired", "https", expired.flags(), "expired"),
         ("guest", "https", guest.flags(), "not among the allowed"),
         ("plain", "http", Vec::new(), "it does not speak TLS"),
     ];
+    let expired = authority.write(&files.path().join("expired"), &authority.sign("node", true), &[]);
+    let output = start("expired", "https", &expired.flags()).wait_with_output().expect("the process exits");
+    assert!(!output.status.success() && String::from_utf8_lossy(&output.stderr).contains("expired at"), "{output:?}");
     // Run the cases in sequence, because a port logs at most one rejection per second.
     for (name, scheme, flags, reason) in cases {
         let mut child = start(name, scheme, &flags);

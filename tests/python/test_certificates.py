@@ -1,0 +1,279 @@
+"""`basalt cert`, the checks of a process's own certificates, their reloading, and the errors of refused connections."""
+
+import contextlib
+import datetime
+import http.client
+import re
+import socket
+import ssl
+import subprocess
+import time
+
+import pytest
+from client.patience import wait_for
+from client.process import binary, dev
+from client.servers import Server
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+DAY = 86400
+
+
+def basalt(*words):
+    return subprocess.run([binary(), *map(str, words)], capture_output=True, text=True, timeout=120)
+
+
+def succeeds(*words):
+    result = basalt(*words)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
+
+
+def fails(*words):
+    result = basalt(*words)
+    assert result.returncode != 0, result.stdout
+    return result.stderr
+
+
+def flags(certs, name, ca="ca"):
+    return "--cacert", certs / f"{ca}.pem", "--cert", certs / f"{name}.pem", "--key", certs / f"{name}-key.pem"
+
+
+def load(certs, name):
+    return x509.load_pem_x509_certificate((certs / f"{name}.pem").read_bytes())
+
+
+def contents(certs):
+    return {path.name: path.read_bytes() for path in certs.iterdir()}
+
+
+def forge(certs, name, start=-DAY, end=DAY, is_ca=False, curve=ec.SECP256R1, issuer="ca", renews=None):
+    """Writes a certificate for 127.0.0.1 that `basalt cert` would not issue. Times are in seconds from now."""
+
+    def key_of(name):
+        return serialization.load_pem_private_key((certs / f"{name}-key.pem").read_bytes(), None)
+
+    key, now = (
+        key_of(renews) if renews else ec.generate_private_key(curve()),
+        datetime.datetime.now(datetime.timezone.utc),
+    )
+    subject = load(certs, renews).subject if renews else x509.Name.from_rfc4514_string(f"CN={name}")
+    times = [now + datetime.timedelta(seconds=seconds) for seconds in (start, end)]
+    builder = x509.CertificateBuilder(
+        load(certs, issuer).subject, subject, key.public_key(), 1 + time.time_ns(), *times
+    )
+    hosts = load(certs, "node").extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    builder = builder.add_extension(x509.BasicConstraints(is_ca, None), True).add_extension(hosts, False)
+    pem, signed = serialization.Encoding.PEM, builder.sign(key_of(issuer), hashes.SHA256())
+    plain = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (certs / f"{name}-key.pem").write_bytes(plain)
+    (certs / f"{name}.pem").write_bytes(signed.public_bytes(pem))
+
+
+def forge_version_1(certs, name):
+    """Newer OpenSSL programs always write version 3, so this removes the version and the extensions."""
+
+    def split(der):
+        """Returns the elements of a sequence."""
+
+        def head(at):
+            count = der[at + 1] & 0x7F if der[at + 1] > 0x7F else 0
+            return at + 2 + count, int.from_bytes(der[at + 2 : at + 2 + count], "big") if count else der[at + 1]
+
+        at, parts = head(0)[0], []
+        while at < len(der):
+            parts.append(der[at : sum(head(at))])
+            at += len(parts[-1])
+        return parts
+
+    def sequence(parts):
+        body = b"".join(parts)
+        return b"\x30" + (b"\x81%c" % len(body) if len(body) < 256 else b"\x82" + len(body).to_bytes(2, "big")) + body
+
+    forge(certs, name)
+    signed, algorithm, _ = split(load(certs, name).public_bytes(serialization.Encoding.DER))
+    signed = sequence(split(signed)[1:-1])
+    key = serialization.load_pem_private_key((certs / "ca-key.pem").read_bytes(), None)
+    signature = b"\0" + key.sign(signed, ec.ECDSA(hashes.SHA256()))
+    der = sequence([signed, algorithm, b"\x03%c" % len(signature) + signature])
+    (certs / f"{name}.pem").write_text(ssl.DER_cert_to_PEM_cert(der))
+
+
+def connect(certs, address, name="admin"):
+    """A connection of OpenSSL, with its strictest checks of the server's certificate."""
+    context = ssl.create_default_context(cafile=certs / "ca.pem")
+    context.verify_flags |= ssl.VERIFY_X509_STRICT
+    context.load_cert_chain(certs / f"{name}.pem", certs / f"{name}-key.pem")
+    return contextlib.closing(http.client.HTTPSConnection(address, context=context, timeout=30))
+
+
+def metrics(connection):
+    """Returns the TLS metrics of a process, without their prefix."""
+    connection.request("GET", "/metrics")
+    page = connection.getresponse().read().decode()
+    return {name: float(value) for name, value in re.findall(r"^\w+_net_tls_(\S+) (\S+)$", page, re.MULTILINE)}
+
+
+def expiry(connection, file="cert"):
+    return metrics(connection)[f'expiry_timestamp_seconds{{file="{file}"}}']
+
+
+@pytest.fixture
+def certs(tmp_path):
+    succeeds("cert", "init", "--dir", tmp_path / "certs")
+    return tmp_path / "certs"
+
+
+@pytest.fixture
+def pd(certs, tmp_path):
+    """The address of a PD member that uses a copy of the files, and whose log is `pd.log`."""
+    (tmp_path / "live").mkdir()
+    for name, data in contents(certs).items():
+        (tmp_path / "live" / name).write_bytes(data)
+    with contextlib.ExitStack() as stack:
+        words = ["pd", "--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'pd'}", *flags(tmp_path / "live", "node")]
+        yield Server(stack, tmp_path / "pd.log", *map(str, words)).ready()["address"]
+
+
+def test_a_cluster_starts_with_new_certificates_and_takes_renewed_ones(certs, tmp_path):
+    with dev(tmp_path / "dev", flags=["--certs", str(certs)]) as about:
+        succeeds("cert", "issue", "Tenant Ä", "--file", "tenant", "--dir", certs)
+        succeeds("ctl", "--pd", about["pd"], *flags(certs, "admin"), "put", "hello", "world")
+        assert "world" in succeeds("ctl", "--pd", about["pd"], *flags(certs, "tenant"), "get", "hello")
+        old, key = load(certs, "node"), (certs / "node-key.pem").read_bytes()
+        for days, address in (30, about["pd"]), (40, about["nodes"][0]["status"].removeprefix("https://")):
+            # As for Prometheus, the connection stays open.
+            with connect(certs, address) as connection:
+                assert expiry(connection, "ca") == load(certs, "ca").not_valid_after_utc.timestamp()
+                succeeds("cert", "renew", "node", "admin", "--days", days, "--dir", certs)
+                new = load(certs, "node").not_valid_after_utc.timestamp()
+                assert abs(new - time.time() - days * DAY) < 600
+                wait_for("the new expiry time", lambda new=new, connection=connection: expiry(connection) == new)
+        renewed = load(certs, "node")
+        assert (renewed.subject, list(renewed.extensions)) == (old.subject, list(old.extensions))
+        assert renewed.serial_number != old.serial_number and (certs / "node-key.pem").read_bytes() == key
+        assert "world" in succeeds("ctl", "--pd", about["pd"], *flags(certs, "admin"), "get", "hello")
+    names = [load(certs, name).subject.rfc4514_string() for name in ("node", "admin", "tenant")]
+    assert names == ["CN=node", "CN=admin", "CN=Tenant Ä"]
+    assert {path.stat().st_mode & 0o777 for path in certs.glob("*-key.pem")} == {0o600}
+    assert re.search(r"node\.pem +node +20\S+Z +localhost,127.0.0.1,::1", succeeds("cert", "list", "--dir", certs))
+
+
+def test_a_refused_command_changes_no_file(certs, tmp_path):
+    before = contents(certs)
+    for words, expected in [
+        (["init"], "ca.pem exists"),
+        (["issue", "admin"], "admin.pem exists"),
+        (["issue", "ca", "--force"], "is the CA"),
+        (["issue", "ca-key", "--force"], "cannot be a file name"),
+        (["issue", "../up"], "cannot be a file name"),
+        (["issue", "node", "--file", "second"], "set --hosts"),
+        (["issue", "tidb", "--hosts", "db:4000"], "without a scheme or port"),
+        (["issue", "tidb", "--hosts", "0.0.0.0"], "advertised host"),
+        (["issue", "tidb", "--days", "0"], "--days"),
+        (["renew", "node", "missing"], "missing.pem"),
+    ]:
+        assert expected in fails("cert", *words, "--dir", certs)
+    assert contents(certs) == before
+    assert "basalt cert init" in fails("cert", "issue", "tidb", "--dir", tmp_path / "none")
+    assert "basalt cert init" in fails("dev", "--pd-port=0", "--certs", tmp_path, "--data-dir", tmp_path / "data")
+    succeeds("cert", "issue", "admin", "--force", "--days", 9999, "--dir", certs)
+    assert contents(certs)["admin-key.pem"] != before["admin-key.pem"]
+    assert load(certs, "admin").not_valid_after_utc == load(certs, "ca").not_valid_after_utc
+
+
+DEFECTS = {
+    "is X.509 version 1": forge_version_1,
+    "has CA:TRUE": lambda certs, name: forge(certs, name, is_ca=True),
+    "P-521": lambda certs, name: forge(certs, name, curve=ec.SECP521R1),
+    "expired at": lambda certs, name: forge(certs, name, end=-60),
+    "is not valid before": lambda certs, name: forge(certs, name, start=3600),
+}
+
+
+@pytest.mark.parametrize("cause", DEFECTS)
+def test_a_defect_is_named_by_the_process_itself_and_by_its_peer(certs, pd, tmp_path, cause):
+    DEFECTS[cause](certs, "bad")
+    tls = flags(certs, "bad")
+    (tmp_path / "node.toml").write_text(
+        '[security]\nca-path = "{}"\ncert-path = "{}"\nkey-path = "{}"'.format(*tls[1::2])
+    )
+    for words in [
+        ["ctl", "--pd", pd, *tls, "stores"],
+        ["pd", "--config-check", *tls],
+        ["pd", "--addr=127.0.0.1:0", "--allow-buffered", "--data-dir", tmp_path / "second", *tls],
+        ["serve", "--config-check", "--config", tmp_path / "node.toml"],
+    ]:
+        message = fails(*words)
+        assert cause in message and "bad.pem" in message and "does not match" not in message
+    with pytest.raises(OSError), connect(certs, pd, "bad") as connection:
+        metrics(connection)
+    wait_for("the cause in the log", lambda: cause in (tmp_path / "pd.log").read_text())
+
+
+def test_ctl_names_why_a_connection_fails(certs, pd, tmp_path, cluster):
+    succeeds("cert", "init", "--dir", tmp_path / "other")
+    (tmp_path / "other/ours.pem").write_bytes((certs / "ca.pem").read_bytes())
+    for address, tls, expected in [
+        (pd, [], "this port requires TLS"),
+        (cluster.pd_address, flags(certs, "admin"), "sent plain text"),
+        (pd, flags(tmp_path / "other", "admin"), "no trusted CA has signed it"),
+        (pd, flags(tmp_path / "other", "admin", ca="ours"), "does not trust the CA"),
+    ]:
+        assert expected in fails("ctl", "--pd", address, *tls, "stores")
+    succeeds("cert", "issue", "node", "--hosts", "elsewhere", "--force", "--dir", tmp_path / "live")
+    words = "ctl", "--pd", pd, *flags(certs, "admin"), "stores"
+    wait_for("a wrong name", lambda: "add this host to its subjectAltName" in basalt(*words).stderr)
+
+
+def test_a_reload_keeps_good_certificates_until_the_new_ones_are_valid(certs, pd, tmp_path):
+    live, good = tmp_path / "live", contents(certs)
+    succeeds("cert", "init", "--dir", tmp_path / "other")
+    forge(certs, "expired", end=-60, renews="node")
+    forge(certs, "old-ca", end=-60, is_ca=True, renews="ca")
+    forge(certs, "middle", end=-60, is_ca=True)
+    forge(certs, "below", issuer="middle", renews="node")
+    files = contents(certs)
+
+    def install(name, data):
+        (live / "next").write_bytes(data)
+        (live / "next").rename(live / name)
+
+    with connect(certs, pd) as connection:
+        first = expiry(connection)
+        for count, (name, data, cause) in enumerate(
+            [
+                ("node.pem", files["expired.pem"], "CN=node expired at"),
+                ("node.pem", files["below.pem"] + files["middle.pem"], "CN=middle expired at"),
+                ("ca.pem", files["old-ca.pem"], "ca.pem: the certificate CN=Basalt CA"),
+                ("ca.pem", (tmp_path / "other/ca.pem").read_bytes(), "peers would refuse it"),
+            ]
+        ):
+            install(name, data)
+            wait_for("a refusal", lambda count=count: metrics(connection)["reloads_refused_total"] > count)
+            wait_for("its cause", lambda cause=cause: cause in (tmp_path / "pd.log").read_text())
+            with connect(certs, pd) as fresh:
+                assert expiry(fresh) == first
+            install(name, good[name])
+
+        # An expired CA beside a valid one does no harm. A certificate is loaded once it is valid.
+        install("ca.pem", files["old-ca.pem"] + good["ca.pem"])
+        forge(certs, "early", start=3, renews="node")
+        install("node.pem", (certs / "early.pem").read_bytes())
+        wait_for("the new certificate", lambda: expiry(connection) != first)
+        assert time.time() >= load(certs, "early").not_valid_before_utc.timestamp()
+
+
+def test_config_check_refuses_what_a_start_refuses(tmp_path):
+    members = "a=http://127.0.0.1:1,b=http://127.0.0.1:2"
+    check = "pd", "--config-check", "--initial-cluster"
+    assert "1, 3 or 5 members" in fails(*check, members, "--name=a")
+    assert "no member named d" in fails(*check, f"{members},c=http://127.0.0.1:3", "--name=d")
+    succeeds(*check, f"{members},c=http://127.0.0.1:3", "--name=a")
+    (tmp_path / "node.toml").write_text("basalt.max-connections = 4000000000")
+    words = "serve", "--config", tmp_path / "node.toml"
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        addresses = f"--pd=127.0.0.1:{silent.getsockname()[1]}", "--addr=127.0.0.1:0", "--status-addr=127.0.0.1:0"
+        refusal = fails(*words, *addresses, "--data-dir", tmp_path / "data").splitlines()[-1]
+    assert "the limit of open files" in refusal and refusal == fails(*words, "--config-check").splitlines()[-1]
