@@ -233,6 +233,8 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         (Port::Pd, _, ["pd", "api", "v1", rest @ ..]) => return pd_change(rest),
         (Port::Pd, "GET", ["pd", "api", "v2", "keyspaces"] | ["pd", "api", "v2", "keyspaces", "id", _]) => OPERATOR,
         (Port::Pd, "GET", ["pd", "api", "v2", "keyspaces", _]) => User,
+        // TiDB and br look for PD's microservices, which Basalt lacks.
+        (Port::Pd, "GET", ["pd", "api", "v2", "ms", "members", _]) => OPERATOR,
         (Port::Pd, "PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => TIDB_CHANGE,
         (Port::Pd, "POST" | "PUT", ["pd", "api", "v2", "keyspaces", ..]) => ADMIN_CHANGE,
         (Port::Pd, "GET", ["basalt", "authorization"]) => ADMIN,

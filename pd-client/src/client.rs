@@ -93,6 +93,8 @@ impl PdClient {
         cluster_id: Option<u64>,
         watermarks: Watermarks,
     ) -> Result<PdClient, PdClientError> {
+        // Under TLS, PD may admit only nodes to the heartbeat stream, so a tool must not open it.
+        let has_tls = channels.tls.is_some();
         let members = Members::new(endpoints, channels, options, cluster_id.unwrap_or(0));
         members.watermarks.set(watermarks);
         let searched = executor::timeout(CONNECT_TIMEOUT, members.search()).await;
@@ -102,7 +104,7 @@ impl PdClient {
         let tasks = vec![
             executor::spawn_local(Class::Foreground, async move { shared.members.maintain().await }),
             executor::spawn_local(Class::Foreground, tso::run(Rc::clone(&inner))),
-            executor::spawn_local(Class::Background, heartbeat::run(Rc::clone(&inner))),
+            executor::spawn_local(Class::Background, heartbeat::run(Rc::clone(&inner), has_tls)),
         ];
         Ok(PdClient(Rc::new(Handle { inner, tasks })))
     }

@@ -58,6 +58,8 @@ impl Outbox {
         *self.handler.borrow_mut() = Some(handler);
         if self.connected.get() {
             self.emit(PdEvent::Connected);
+        } else {
+            self.wake.notify();
         }
     }
 
@@ -94,8 +96,12 @@ fn merge_flow(older: &RegionHeartbeatRequest, newer: &mut RegionHeartbeatRequest
     }
 }
 
-/// Keeps the stream open for the lifetime of the client.
-pub(super) async fn run(inner: Rc<Inner>) {
+/// Keeps the stream open for the lifetime of the client. With `is_on_demand`, that starts at its first use.
+pub(super) async fn run(inner: Rc<Inner>, is_on_demand: bool) {
+    let outbox = &inner.heartbeats;
+    while is_on_demand && outbox.handler.borrow().is_none() && outbox.reports.borrow().is_empty() {
+        outbox.wake.notified().await;
+    }
     let mut wait = REOPEN_BACKOFF;
     loop {
         let Ok(route) = inner.members.route().await else { continue };

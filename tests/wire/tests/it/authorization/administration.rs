@@ -22,6 +22,7 @@ fn no_change_locks_the_administrator_or_the_nodes_out() {
         ]);
         assert_eq!(site.ctl_as("ann", "put a\\xff1 value").map(drop), Ok(()));
         assert_eq!(site.ctl_as("ann", "get a\\xff1"), Ok("value\n".into()));
+        assert!(!site.pd_log().contains("refused a call"), "a tool makes no call of a node: {}", site.pd_log());
         for command in ["get b", "put b value", "scan", "--txn get b", "auth show", "auth user add ann admin"] {
             assert!(is_refusal(&site.ctl_as("ann", command).expect_err(command)), "{command}");
         }

@@ -335,7 +335,8 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
             "GET",
             "v1/cluster v1/stores v1/store/1 v1/labels v1/regions/ v1/region/key/a v1/stats/region \
             v1/hotspot/stores v1/gc/safepoint v1/operators v1/checker/merge v1/schedulers v1/scheduler-config v1/config \
-            v1/replication_mode/status v1/admin/cluster/markers/snapshot-recovering v2/keyspaces v2/keyspaces/id/1",
+            v1/replication_mode/status v1/admin/cluster/markers/snapshot-recovering v2/keyspaces v2/keyspaces/id/1 \
+            v2/ms/members/tso",
         ),
         ("cdc tidb admin", "PATCH", "v1/config/region-label/rules"),
         (TIDB, "PATCH", "v2/keyspaces/own/config"),
