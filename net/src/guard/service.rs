@@ -131,3 +131,45 @@ impl RawInbound for CheckedInbound {
         self.inbound.partial_bytes()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Authorizer;
+    use auth::{Mode, Policy, Settings};
+    use proto::pdpb::{Pd, PdService};
+    use proto::rpc::Code;
+
+    /// Responds to every admitted call with UNIMPLEMENTED.
+    struct Empty;
+
+    impl Pd for Empty {}
+
+    #[test]
+    fn without_a_readable_policy_or_a_rule_calls_are_refused() {
+        executor::run_one(executor::IoChoice::Epoll, || async {
+            let settings = Settings { mode: Mode::Enforce, nodes: vec!["node".into()], admins: vec!["root".into()] };
+            let authorizer = Authorizer::new(settings).expect("authorization is on");
+            let [ann, root, node] =
+                ["ann", "root", "node"].map(|name| Caller::new(name, None, Some(authorizer.clone())));
+            let service = Guarded(Rc::new(PdService::new(Rc::new(Empty))));
+            let call = async |caller: &Rc<Caller>, method| {
+                let cx = CallContext { caller: Some(Rc::clone(caller).erased()), ..CallContext::default() };
+                service.unary(method, cx, Bytes::new()).await.expect_err("no method is served").code
+            };
+            assert_eq!(call(&ann, "GetMembers").await, Code::Unavailable);
+            assert_eq!(call(&root, "GetMembers").await, Code::Unimplemented);
+            assert_eq!(call(&node, "NewMethod").await, Code::PermissionDenied);
+
+            let policy = Policy { users: [("ann".into(), [].into())].into(), ..Policy::default() }.encode();
+            for (stored, code) in [
+                (None, Code::PermissionDenied),
+                (Some(&policy[..]), Code::Unimplemented),
+                (Some(br#"{"format":2}"#), Code::Unavailable),
+            ] {
+                authorizer.load(stored);
+                assert_eq!(call(&ann, "GetMembers").await, code);
+            }
+        });
+    }
+}

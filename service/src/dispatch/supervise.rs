@@ -136,7 +136,8 @@ impl Call<'_> {
         {
             scan.max_version = scan.max_version.min(self.now().await?.0);
         }
-        loop {
+        let mut may_rescan = true;
+        'scan: loop {
             let found = self.scan_locks(&scan).await?;
             let (mut writable, mut readable) = (BTreeMap::<u64, Vec<Bytes>>::new(), Vec::new());
             let holders = found.iter().flat_map(holder_infos);
@@ -150,8 +151,11 @@ impl Call<'_> {
             }
             for (start_ts, keys) in writable {
                 let response = self.serve(self.tag, rpc::encode(&finish(start_ts, keys))).await?;
-                if !is_done(rpc::decode(response.clone())?) {
-                    return Ok(response);
+                match is_done(rpc::decode(response.clone())?) {
+                    true => {}
+                    // A request with keys fails for a lock that was removed after the scan.
+                    false if std::mem::take(&mut may_rescan) => continue 'scan,
+                    false => return Ok(response),
                 }
             }
             if !readable.is_empty() && !self.resolve_as_node(readable).await? {

@@ -41,8 +41,8 @@ const EVICTIONS_MAX: usize = 64;
 const DRIFT_MS_MAX: u64 = 60_000;
 /// The same for a tenant. PD's clock advances in steps of 50 ms, and its timestamps take time to arrive.
 const TENANT_DRIFT_MS_MAX: u64 = 100;
-/// For how long a timestamp from PD tells that clock's time this closely.
-const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(10);
+/// For how long a timestamp from PD tells that clock's time this closely, at a drift of 100 ppm.
+const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
 pub(crate) struct ConcurrencyManager {

@@ -4,9 +4,10 @@ use std::process::Command;
 
 use basalt_wire::certificates::Authority;
 use basalt_wire::process::{binary, wait_for};
-use proto::etcdserverpb::{DeleteRangeRequest, KvClient, PutRequest};
+use proto::etcdserverpb::{DeleteRangeRequest, KvClient, PutRequest, RangeRequest};
 use proto::kvrpcpb as kv;
 use proto::meta_storagepb::{self as meta, MetaStorageClient};
+use proto::pdpb::{PdClient, UpdateServiceGcSafePointRequest};
 use proto::tikvpb::TikvClient;
 
 use super::site::{Site, cx, is_refusal, run, section};
@@ -65,6 +66,34 @@ fn no_change_locks_the_administrator_or_the_nodes_out() {
             |key: &'static [u8]| kv::RawGetRequest { context: context.clone(), key: key.into(), ..Default::default() };
         assert_eq!(ann.raw_get(cx(), &get(b"a\xff1")).await.expect("a response").value, "value");
         assert!(is_refusal(&ann.raw_get(cx(), &get(b"b")).await));
+    });
+}
+
+#[test]
+fn users_read_their_safe_points_and_only_gc_advances_them() {
+    run(async || {
+        let site = Site::start("enforce", 2, 1, 1);
+        site.administer(&[
+            "keyspace create own",
+            "auth role grant own read --keyspace own",
+            "auth user add ann own cdc",
+            "auth user add collector own gc",
+        ]);
+        for (user, is_gc) in [("ann", false), ("collector", true)] {
+            let etcd = KvClient::new(site.pd(user));
+            for (scope, is_own) in [("", true), ("/keyspaces/tidb/1", true), ("/keyspaces/tidb/2", false)] {
+                let key = bytes::Bytes::from(format!("{scope}/tidb/store/gcworker/saved_safe_point"));
+                let read = etcd.range(cx(), &RangeRequest { key: key.clone(), ..Default::default() }).await;
+                let written = etcd.put(cx(), &PutRequest { key, value: "0".into(), ..Default::default() }).await;
+                assert_eq!([read.is_ok(), written.is_ok()], [is_own, is_own && is_gc], "{user} in {scope:?}");
+            }
+            for (service, is_allowed) in [("feed", true), ("gc_worker", is_gc)] {
+                let (header, service_id) = (site.header(), service.into());
+                let request = UpdateServiceGcSafePointRequest { header, service_id, ttl: i64::MAX, safe_point: 1 };
+                let response = PdClient::new(site.pd(user)).update_service_gc_safe_point(cx(), &request).await;
+                assert_eq!(response.is_ok(), is_allowed, "{user} for {service}: {response:?}");
+            }
+        }
     });
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use basalt_wire::process::wait_for;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use proto::rpc::{Channel as _, Code, Inbound, Outbound};
@@ -371,6 +372,6 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
             }
             assert_eq!(site.http("admin", address, ("GET", "/unlisted")).await, 404);
         }
-        assert!(site.pd_log().contains("no authorization rule"), "the table denies an unlisted route");
+        wait_for("the denial of an unlisted route", || site.pd_log().contains("no authorization rule"));
     });
 }

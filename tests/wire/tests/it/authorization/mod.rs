@@ -2,6 +2,7 @@
 
 mod administration;
 mod client_go;
+mod client_rust;
 mod forwarding;
 mod locks;
 mod matrix;
