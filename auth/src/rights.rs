@@ -63,8 +63,8 @@ impl Rights {
         }
         if roles.has_any(Roles::CDC) {
             read.extend(["m", "t"].map(of_prefix));
-            etcd_read.extend([of_key("health"), of_prefix("/topology/")]);
-            etcd_write.extend(["/tidb/cdc/", "/topology/ticdc/"].map(of_prefix));
+            etcd_read.extend([of_key("health"), of_prefix("/topology/"), of_prefix("/tidb/brie/import")]);
+            etcd_write.extend(["/tidb/cdc", "/ticdc/", "/topology/ticdc/"].map(of_prefix));
         }
         if roles.has_any(Roles::BACKUP) {
             read.push(of_prefix(""));
