@@ -100,7 +100,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim soak bitflips faults fuzz tidb-suite tidb-workloads backup-test changes-test dist-test audit
+.PHONY: sim soak bitflips faults fuzz tidb-suite tidb-workloads backup-test changes-test authorization-test dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -140,6 +140,10 @@ backup-test:
 ## TPC-C under faults, through TiCDC and through log backups in S3. Needs Go and conda.
 changes-test:
 	scripts/tidb.sh backup br_log_tpcc commands_log_tpcc ticdc_tpcc $(TIDB_FLAGS)
+
+## TiDB, br and TiCDC with their roles, on a cluster that enforces authorization. Needs Go.
+authorization-test:
+	scripts/tidb.sh authorization tidb br commands ticdc $(TIDB_FLAGS)
 
 ## Run a cluster from each product of `make dist`, with the checkout and the build directories hidden. Needs root.
 dist-test:

@@ -8,6 +8,7 @@
 #   differential  pushed expressions and executors against TiDB's own evaluation
 #   workloads     sysbench, TPC-C, index creation, imports and features
 #   backup        backup and restore, with br and with Basalt's commands
+#   authorization TiDB, br and TiCDC with their roles
 #   bench         pushdown speed against unistore
 #   sysbench      sysbench's speed, optionally against another build
 #
@@ -63,9 +64,9 @@ run() {
 
 command=${1:-}
 case $command in
-  build | start | test | suite | differential | workloads | backup | bench | sysbench) shift ;;
+  build | start | test | suite | differential | workloads | backup | authorization | bench | sysbench) shift ;;
   *)
-    echo "usage: scripts/tidb.sh build|start|test|suite|differential|workloads|backup|bench|sysbench [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh build|start|test|suite|differential|workloads|backup|authorization|bench|sysbench [OPTION...]" >&2
     exit 2
     ;;
 esac
@@ -91,7 +92,7 @@ case $command in
     ;;
 esac
 
-if [[ " $* " == *" ticdc_tpcc "* ]]; then
+if [[ " $* " == *" ticdc_tpcc "* || " $* " == *" ticdc "* ]]; then
   build_once "$BASALT_TICDC" "TiCDC $release" build_ticdc
 fi
 

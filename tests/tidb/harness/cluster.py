@@ -168,7 +168,7 @@ class Cluster:
 
 
 @contextmanager
-def running(layout: Layout, directory: Path | None = None) -> Iterator[Cluster]:
+def running(layout: Layout, directory: Path | None = None, kind: type[Cluster] = Cluster) -> Iterator[Cluster]:
     """A started cluster, checked at the end of the block.
 
     Data in `directory` is reused and kept. Without one, a temporary directory stays only after a failure.
@@ -177,7 +177,7 @@ def running(layout: Layout, directory: Path | None = None) -> Iterator[Cluster]:
     home.mkdir(parents=True, exist_ok=True)
     for log in home.glob("*.log"):
         log.unlink()
-    cluster = Cluster(layout, home)
+    cluster = kind(layout, home)
     is_kept = directory is not None
     try:
         try:

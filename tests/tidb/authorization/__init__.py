@@ -1,0 +1,1 @@
+"""TiDB and its tools on a cluster that enforces authorization."""
