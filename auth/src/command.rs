@@ -94,7 +94,12 @@ impl Command {
         };
         let (found, needs_supervision) = match self.0 {
             Effect::Read | Effect::ScanLocks => (within(&rights.read, Denial::Read)?, false),
-            Effect::Write | Effect::Split | Effect::Cleanup => (within(&rights.write, Denial::Write)?, false),
+            Effect::Write | Effect::Cleanup => (within(&rights.write, Denial::Write)?, false),
+            Effect::Split => match within(&rights.write, Denial::Write)? {
+                found if found.has_keys => (found, false),
+                // The handler would split at the empty key.
+                _ => return Err(Denial::Write),
+            },
             Effect::Resolve | Effect::CheckSecondaries => match within(&rights.write, Denial::Write) {
                 Ok(found) if found.has_keys => (found, false),
                 _ => (within(&rights.read, Denial::Read)?, true),
@@ -190,6 +195,7 @@ mod tests {
         assert_eq!(check_encoded("RawGet", &[get("b"), get("c")].concat()), Err(Denial::Read));
         assert!(check_encoded("RawGet", &[get("c"), get("b")].concat()).is_ok());
         assert_eq!(check_encoded("RawGet", b"\x12\x05b"), Err(Denial::Malformed));
+        assert_eq!(check_encoded("SplitRegion", b""), Err(Denial::Write));
         let put = kv::RawBatchPutRequest { pairs: vec![kv::KvPair::default()], ..Default::default() };
         assert_eq!(check("RawBatchPut", put), Err(Denial::Write));
     }

@@ -43,8 +43,12 @@ checks! {
         }
         rights.check_role(Roles::TIDB.or(Roles::CDC).or(Roles::BACKUP))
     }
-    service_safe_point(rights, update: pdpb::UpdateServiceGcSafePointRequest) { check_service(rights, &update.service_id) }
-    service_safe_point_v2(rights, update: pdpb::UpdateServiceSafePointV2Request) { check_service(rights, &update.service_id) }
+    service_safe_point(rights, update: pdpb::UpdateServiceGcSafePointRequest) {
+        check_service(rights, &update.service_id)
+    }
+    service_safe_point_v2(rights, update: pdpb::UpdateServiceSafePointV2Request) {
+        check_service(rights, &update.service_id)
+    }
     split(rights, split: pdpb::SplitRegionsRequest) { check_split(rights, &split.split_keys) }
     split_and_scatter(rights, split: pdpb::SplitAndScatterRegionsRequest) { check_split(rights, &split.split_keys) }
     destroy_range(rights, range: kvrpcpb::UnsafeDestroyRangeRequest) {

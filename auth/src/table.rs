@@ -155,7 +155,8 @@ tikv! {
     "KvCleanup", CLEANUP => keys!(Effect::Cleanup, Key = 2, Timestamp = 3);
     "KvResolveLock", RESOLVE_LOCK => keys!(Effect::Resolve, Keys = 5);
     "KVPessimisticRollback", PESSIMISTIC_ROLLBACK => keys!(Effect::Resolve, Keys = 4);
-    "KvCheckTxnStatus", CHECK_TXN_STATUS => keys!(Effect::CheckPrimary, Key = 2, Timestamp = 3, Timestamp = 4, Timestamp = 5);
+    "KvCheckTxnStatus", CHECK_TXN_STATUS =>
+        keys!(Effect::CheckPrimary, Key = 2, Timestamp = 3, Timestamp = 4, Timestamp = 5);
     "KvCheckSecondaryLocks", CHECK_SECONDARY_LOCKS => keys!(Effect::CheckSecondaries, Keys = 2, Timestamp = 3);
 
     "GetHealthFeedback", GET_HEALTH_FEEDBACK => User;

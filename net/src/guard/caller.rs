@@ -131,7 +131,8 @@ impl Caller {
     fn log_denial(&self, call: &dyn Display, denial: Denial, message: &str) {
         if let Some(suppressed) = self.record(Some(denial)) {
             let (user, peer, call) = (&*self.name, self.address(), call.to_string());
-            tracing::warn!(target: AUDIT_TARGET, user, peer, call, reason = denial.to_string(), suppressed, "{message}");
+            let reason = denial.to_string();
+            tracing::warn!(target: AUDIT_TARGET, user, peer, call, reason, suppressed, "{message}");
         }
     }
 
