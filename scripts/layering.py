@@ -18,19 +18,30 @@ ALLOWED: dict[str, set[str]] = {
     "proto": {"base"},
     "auth": {"base", "proto"},
     "executor": {"base"},
+    "encryption": {"base", "executor"},
     "net": {"base", "proto", "auth", "executor"},
     "diagnostics": {"proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
     "cdc": {"base", "proto", "mvcc"},
     "coprocessor": {"base", "proto", "mvcc"},
-    "engine": {"base", "executor", "mvcc"},
-    "raftlog": {"base", "executor"},
+    "engine": {"base", "executor", "encryption", "mvcc"},
+    "raftlog": {"base", "executor", "encryption"},
     "pd-client": {"base", "proto", "executor", "net"},
     "client": {"base", "proto", "executor", "net", "pd-client"},
-    "external-storage": {"base", "proto", "executor"},
+    "external-storage": {"base", "proto", "executor", "encryption"},
     "backup-log": {"base", "proto", "mvcc", "external-storage"},
-    "backup": {"base", "proto", "executor", "net", "pd-client", "client", "external-storage", "backup-log"},
+    "backup": {
+        "base",
+        "proto",
+        "executor",
+        "encryption",
+        "net",
+        "pd-client",
+        "client",
+        "external-storage",
+        "backup-log",
+    },
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
     "service": {
         "base",
@@ -54,6 +65,7 @@ ALLOWED: dict[str, set[str]] = {
         "net",
         "diagnostics",
         "mvcc",
+        "encryption",
         "engine",
         "raftlog",
         "pd-client",
@@ -64,7 +76,18 @@ ALLOWED: dict[str, set[str]] = {
         "service",
     },
     "pd-core": {"base", "proto", "auth", "raftstore"},
-    "pd": {"base", "proto", "auth", "executor", "net", "diagnostics", "raftstore", "pd-client", "pd-core"},
+    "pd": {
+        "base",
+        "proto",
+        "auth",
+        "executor",
+        "net",
+        "diagnostics",
+        "encryption",
+        "raftstore",
+        "pd-client",
+        "pd-core",
+    },
 }
 # Third-party crates that only these crates may import, except as dev-dependencies.
 OWNERS = {
@@ -87,8 +110,9 @@ MODULE_ORDER = {
     "consistency maintenance unsafe_recovery status driver",
     "pd": "clock metrics signal slices storage config error leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc log_backup",
-    "server": "config error ident state_file node reserve_files coordinator disk_monitor pd gc compare unsafe_recovery "
-    "log_backup drain upgrade log_repair survey status control lock_resolver dispatch shutdown startup core_main",
+    "server": "config error ident state_file node encryption reserve_files coordinator disk_monitor pd gc compare "
+    "unsafe_recovery log_backup drain upgrade log_repair survey status control lock_resolver dispatch shutdown startup "
+    "core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }

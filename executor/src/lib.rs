@@ -49,7 +49,7 @@ pub use system::buffered_file::{BufferedFile, CachedRead};
 pub use system::cpu_share::{share_cpu, share_cpu_in_background};
 pub use system::probe::{PreflightError, preflight};
 pub use system::process::{
-    allowed_cpus, die_with_parent, memory_bytes, raise_open_files_limit, terminate, usable_cpus,
+    allowed_cpus, die_with_parent, disable_core_dumps, memory_bytes, raise_open_files_limit, terminate, usable_cpus,
 };
 pub use types::{
     ALIGNMENT, AlignedBuf, Class, CoreMetrics, CoresConfig, FillRate, Io, IoChoice, IoKind, LocalFuture, LogFault,

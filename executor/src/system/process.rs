@@ -22,6 +22,17 @@ pub fn die_with_parent() -> io::Result<()> {
     Ok(())
 }
 
+/// Keeps the kernel from writing this process's memory to a core dump.
+pub fn disable_core_dumps() {
+    let limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: `limit` is valid during the call, and lowering a limit cannot fail.
+    unsafe { libc::setrlimit(libc::RLIMIT_CORE, &raw const limit) };
+    // A dump that is piped to a program ignores the limit. This leaves all mappings out of it.
+    if let Err(error) = std::fs::write("/proc/self/coredump_filter", "0") {
+        tracing::warn!(%error, "failed to exclude memory from core dumps");
+    }
+}
+
 /// Sends SIGTERM to another process. Does nothing if the process has already exited.
 pub fn terminate(pid: u32) {
     if let Ok(pid) = libc::pid_t::try_from(pid) {

@@ -36,7 +36,7 @@ thread_local! {
 }
 
 /// Returns whether code of a simulated node is running on this thread.
-pub(crate) fn active() -> bool {
+pub fn active() -> bool {
     ACTIVE.get()
 }
 

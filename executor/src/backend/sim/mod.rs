@@ -41,7 +41,7 @@ use base::{CoreId, Instant, Prng, UnixTime};
 use std::rc::Rc;
 
 pub use config::{Delay, Link, SimConfig};
-pub(crate) use context::active;
+pub use context::active;
 pub(crate) use disk::SimLogFile;
 pub(crate) use disk::fs;
 pub use disk::{DiskCounters, SimDisk};

@@ -1,0 +1,107 @@
+//! The handle to a directory's data keys, which all threads of a process share.
+
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use crate::data_key::{DataKey, Descriptor, key_id};
+use crate::{DecryptError, KeyInfo, Keystream, MasterKey, Method, WrappingKey};
+
+/// The settings under `security.encryption`.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The method for new data.
+    pub method: Method,
+    /// The age at which a data key is replaced.
+    pub rotation_period: Duration,
+    /// The key that encrypts the data keys.
+    pub master_key: Arc<dyn MasterKey>,
+    /// The key that is tried if `master_key` fails to decrypt them.
+    pub previous_master_key: Option<Arc<dyn MasterKey>>,
+}
+
+/// The data keys of one directory. The default has no master key, and writes plain text.
+///
+/// A process calls [`load`](Self::load) before it reads any data, and [`activate`](Self::activate) before it writes.
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Encryption({})", self.method())]
+pub struct Encryption(pub(crate) Option<Arc<Shared>>);
+
+pub(crate) struct Shared {
+    pub(crate) settings: Settings,
+    state: RwLock<State>,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct State {
+    /// Oldest first. The last one encrypts new data.
+    pub(crate) keys: Vec<Arc<DataKey>>,
+    /// The wrapping key of the stored keys, if it comes from the current master key.
+    pub(crate) wrapping: Option<WrappingKey>,
+    /// A key file is missing, corrupt or outdated.
+    pub(crate) needs_repair: bool,
+}
+
+impl Shared {
+    pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_state(&self, state: State) {
+        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+    }
+}
+
+impl Encryption {
+    /// Returns a handle without keys.
+    pub fn new(settings: Settings) -> Encryption {
+        Encryption(Some(Arc::new(Shared { settings, state: RwLock::default() })))
+    }
+
+    /// Returns a handle that has these keys, and encrypts with a new one that is never stored. It suits data that ends
+    /// with the process.
+    pub fn with_temporary_key(&self, method: Method) -> Encryption {
+        let master_key = Arc::new(WrappingKey { secret: crate::random::bytes(), kms_ciphertext: Vec::new() });
+        let settings = Settings { method, rotation_period: Duration::MAX, master_key, previous_master_key: None };
+        let mut state = self.0.as_ref().map(|shared| shared.state().clone()).unwrap_or_default();
+        state.keys.extend(DataKey::generate(method));
+        Encryption(Some(Arc::new(Shared { settings, state: RwLock::new(state) })))
+    }
+
+    /// Returns the configured method.
+    pub fn method(&self) -> Method {
+        self.0.as_ref().map_or(Method::Plaintext, |shared| shared.settings.method)
+    }
+
+    /// Returns whether the directory may hold encrypted data.
+    pub fn has_keys(&self) -> bool {
+        self.0.as_ref().is_some_and(|shared| !shared.state().keys.is_empty())
+    }
+
+    /// Returns whether new data is encrypted. This does not change after [`activate`](Self::activate).
+    pub fn is_enabled(&self) -> bool {
+        self.method() != Method::Plaintext && self.has_keys()
+    }
+
+    /// Describes the data keys, oldest first.
+    pub fn keys(&self) -> Vec<KeyInfo> {
+        self.0.iter().flat_map(|shared| Vec::from_iter(shared.state().keys.iter().map(|key| key.info))).collect()
+    }
+
+    /// Returns whether both are handles to the same keys.
+    pub fn is_same(&self, other: &Encryption) -> bool {
+        self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
+    }
+
+    /// Returns an unused keystream, or `None` if new data is plain text.
+    pub(crate) fn new_keystream(&self) -> Option<Keystream> {
+        let shared = self.0.as_ref().filter(|shared| shared.settings.method != Method::Plaintext)?;
+        let key = shared.state().keys.last().cloned();
+        key.map(Keystream::with_new_iv)
+    }
+
+    pub(crate) fn keystream(&self, descriptor: &Descriptor) -> Result<Keystream, DecryptError> {
+        let id = key_id(descriptor);
+        let key = self.0.as_ref().and_then(|shared| shared.state().keys.iter().rfind(|key| key.info.id == id).cloned());
+        key.map(|key| Keystream::with_iv_of(key, descriptor)).ok_or(DecryptError::UnknownKey(id))
+    }
+}

@@ -1,0 +1,57 @@
+//! Master keys, which encrypt the data keys.
+
+use std::fmt::Debug;
+use std::fs::OpenOptions;
+use std::io::Read as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::panic::RefUnwindSafe;
+use std::path::PathBuf;
+
+/// More than a key file has.
+const FILE_BYTES_MAX: u64 = 128;
+
+/// The AES-256 key that encrypts the data keys.
+#[derive(Clone, derive_more::Debug)]
+#[debug("WrappingKey")]
+pub struct WrappingKey {
+    /// The key itself, which is never stored.
+    pub secret: [u8; 32],
+    /// What a KMS needs to recover the secret; empty for a key in a file.
+    pub kms_ciphertext: Vec<u8>,
+}
+
+/// A source of wrapping keys. Its methods block, and their errors say what has failed.
+pub trait MasterKey: Debug + Send + Sync + RefUnwindSafe {
+    /// Returns a key for encrypting.
+    fn wrapping_key(&self) -> Result<WrappingKey, String>;
+
+    /// Returns the secret of the wrapping key that has this `kms_ciphertext`. It may be wrong.
+    fn recover(&self, _kms_ciphertext: &[u8]) -> Result<[u8; 32], String> {
+        self.wrapping_key().map(|key| key.secret)
+    }
+}
+
+/// A master key in memory.
+impl MasterKey for WrappingKey {
+    fn wrapping_key(&self) -> Result<WrappingKey, String> {
+        Ok(self.clone())
+    }
+}
+
+/// A file with 64 hexadecimal digits.
+#[derive(Debug)]
+pub struct MasterKeyFile(pub PathBuf);
+
+impl MasterKey for MasterKeyFile {
+    fn wrapping_key(&self) -> Result<WrappingKey, String> {
+        let (path, mut text, mut secret) = (self.0.display(), Vec::new(), [0; 32]);
+        // Without `O_NONBLOCK`, opening a named pipe would wait for a writer.
+        let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(&self.0);
+        let read = file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut text));
+        read.map_err(|error| format!("failed to read {path}: {error}"))?;
+        let digits = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).trim_ascii();
+        hex::decode_to_slice(digits, &mut secret)
+            .map_err(|_| format!("{path} must have 64 hexadecimal digits, as `openssl rand -hex 32` prints them"))?;
+        Ok(WrappingKey { secret, kms_ciphertext: Vec::new() })
+    }
+}

@@ -1,0 +1,66 @@
+//! Sums the files of a directory tree by their data key.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use crate::KeyId;
+use crate::file::{key_of, read_start};
+
+/// Bytes by data key. `None` stands for plain text.
+pub type Usage = BTreeMap<Option<KeyId>, u64>;
+
+/// An inode and the time of its last write. Hard links share it, and a reused inode gets another.
+type Version = (u64, i64, i64);
+
+/// Remembers the key of each file, so that a repeated scan reads only the headers of new files.
+#[derive(Debug, Default)]
+pub struct UsageScanner {
+    known: BTreeMap<Version, Option<KeyId>>,
+}
+
+impl UsageScanner {
+    /// Sums the files below `dir` whose path `counts`. A file with several links counts once. Blocks.
+    ///
+    /// # Errors
+    /// A directory or a header cannot be read. Files may be removed during the scan.
+    pub fn scan(&mut self, dir: &Path, counts: impl Fn(&Path) -> bool) -> io::Result<Usage> {
+        let (mut usage, mut found, mut pending) = (Usage::new(), BTreeMap::new(), vec![dir.to_owned()]);
+        while let Some(path) = pending.pop() {
+            match self.visit(&path, &counts, &mut pending) {
+                Ok(Some((version, key, bytes))) if found.insert(version, key).is_none() => {
+                    *usage.entry(key).or_default() += bytes;
+                }
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        self.known = found;
+        Ok(usage)
+    }
+
+    /// Queues the entries of a directory, or describes a file.
+    fn visit(
+        &self,
+        path: &Path,
+        counts: impl Fn(&Path) -> bool,
+        pending: &mut Vec<PathBuf>,
+    ) -> io::Result<Option<(Version, Option<KeyId>, u64)>> {
+        let metadata = fs::metadata(path)?;
+        if metadata.is_dir() {
+            fs::read_dir(path)?.try_for_each(|entry| entry.map(|entry| pending.push(entry.path())))?;
+        }
+        if !metadata.is_file() || metadata.len() == 0 || !counts(path) {
+            return Ok(None);
+        }
+        let version = (metadata.ino(), metadata.mtime(), metadata.mtime_nsec());
+        let key = match self.known.get(&version) {
+            Some(key) => Ok(*key),
+            None => key_of(&read_start(&File::open(path)?)?),
+        };
+        // A file with a corrupt header is not plain text, and has no known key.
+        Ok(key.ok().map(|key| (version, key, metadata.len())))
+    }
+}
