@@ -3,7 +3,8 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 12] = [
+const SOURCES: [&str; 13] = [
+    "src/rocks/encrypted_files.cc",
     "src/rocks/file_checksum.cc",
     "src/rocks/file_system.cc",
     "src/rocks/full_disk.cc",

@@ -1,10 +1,11 @@
 //! Opens the RocksDB instances of a node's shards with the configured options.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use base::ShardId;
+use encryption::{Usage, UsageScanner};
 use engine::rocks::{BlockCache, Compression, RocksEngine, RocksOptions};
 use engine::{DiskBudget, Engine, RawFormat, TtlFilter};
 use server::EngineSource;
@@ -17,6 +18,7 @@ pub struct RocksSource {
     cache: BlockCache,
     options: RocksOptions,
     unix_seconds: Arc<AtomicU64>,
+    scanner: Mutex<UsageScanner>,
 }
 
 impl EngineSource for RocksSource {
@@ -25,6 +27,9 @@ impl EngineSource for RocksSource {
     }
     fn disk_budget(&self) -> Arc<DiskBudget> {
         self.options.disk_budget.clone()
+    }
+    fn encryption_usage(&self, data_dir: &Path) -> std::io::Result<Usage> {
+        self.scanner.lock().unwrap_or_else(PoisonError::into_inner).scan(data_dir, server::has_user_data)
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);
@@ -56,9 +61,11 @@ impl RocksSource {
                 background_jobs: sizing.background_jobs as i32,
                 reads_page_cache: true,
                 disk_budget: Arc::default(),
+                encryption: sizing.log.encryption.clone(),
                 partition_above_index_bytes: sizing.block_cache_bytes / sizing.cores as u64 / 16,
             },
             unix_seconds,
+            scanner: Mutex::default(),
         }
     }
 }

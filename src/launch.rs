@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::config::ConfigArgs;
-use crate::config::{Config, Notes, Role, refuse_foreign_data};
+use crate::config::{Config, MasterKeyType, Notes, Role, refuse_foreign_data};
 use crate::logging::{self, LogFilter, LogSettings};
 
 /// A server whose configuration is loaded.
@@ -26,6 +26,7 @@ impl Launch<'_> {
     pub fn check(&self) -> Result<()> {
         self.notes.refuse_mistakes()?;
         self.config.tls().load()?;
+        self.config.check_master_key()?;
         for message in self.notes.messages() {
             eprintln!("warning: {message}");
         }
@@ -50,6 +51,9 @@ impl Launch<'_> {
         logging::run_logged(&settings, |filter| {
             for message in self.notes.messages() {
                 tracing::warn!("{message}");
+            }
+            if self.config.master_key_type != MasterKeyType::Plaintext {
+                executor::disable_core_dumps();
             }
             std::fs::create_dir_all(data_dir)
                 .with_context(|| format!("failed to create the data directory {}", data_dir.display()))?;

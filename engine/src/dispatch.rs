@@ -119,6 +119,15 @@ impl Engine {
         }
     }
 
+    /// Returns the keys with which external files must be written.
+    pub fn encryption(&self) -> encryption::Encryption {
+        match self {
+            Engine::Rocks(engine) => engine.encryption().clone(),
+            Engine::Sim(_) => encryption::Encryption::default(),
+            Engine::Hooked(hook) => hook.engine().encryption(),
+        }
+    }
+
     /// Lists the external files in `dir`, including what a crash left behind. A missing directory is empty. Blocks.
     pub fn external_ssts(&self, dir: &Path) -> Result<Vec<PathBuf>, EngineError> {
         dispatch!(self, engine => engine.external_ssts(dir))
@@ -135,13 +144,13 @@ impl Engine {
         dispatch!(self, engine => engine.create_external_dir(dir))
     }
 
-    /// Durably appends to a plain external file, which is created if necessary. Blocks.
+    /// Durably appends to an external file, which is created if necessary. It must not be from an earlier process. Blocks.
     pub fn append_external_file(&self, path: &Path, bytes: &[u8]) -> Result<(), EngineError> {
         self.before_durable_change()?;
         dispatch!(self, engine => engine.append_external_file(path, bytes))
     }
 
-    /// Reads a whole plain external file. Blocks.
+    /// Reads a whole external file. Blocks.
     pub fn read_external_file(&self, path: &Path) -> Result<Bytes, EngineError> {
         dispatch!(self, engine => engine.read_external_file(path))
     }
@@ -279,7 +288,17 @@ impl Engine {
     /// Rewrites an SST with zstd, or with LZ4 if it has zstd. This is a compaction, so the filters apply. Returns false
     /// if another compaction has taken the file. Blocks for a long time.
     pub fn recompress(&self, sst: &crate::SstUsage) -> Result<bool, EngineError> {
-        dispatch!(self, engine => engine.recompress(sst))
+        self.rewrite_sst(sst, !sst.is_zstd)
+    }
+
+    /// Like [`recompress`](Self::recompress), with a choice of the algorithm. The new files get the current data key.
+    pub fn rewrite_sst(&self, sst: &crate::SstUsage, uses_zstd: bool) -> Result<bool, EngineError> {
+        dispatch!(self, engine => engine.rewrite_sst(sst, uses_zstd))
+    }
+
+    /// Lists the live SSTs that are plain text although new ones are encrypted. Omits CFs with an unreadable SST. Blocks.
+    pub fn plain_ssts(&self) -> Vec<crate::SstUsage> {
+        dispatch!(self, engine => engine.plain_ssts())
     }
 
     /// Lists the live SSTs. Blocks.

@@ -2,25 +2,20 @@
 //!
 //! The mode does not authenticate. A wrong key shows only in the checksums of the decrypted contents.
 
-use aes::cipher::{KeyIvInit, StreamCipher};
-use aes::{Aes128, Aes192, Aes256};
-use bytes::Bytes;
-use ctr::Ctr128BE;
+use std::sync::Arc;
+
+use encryption::Method;
 use proto::backup::CipherInfo;
 use proto::encryptionpb::EncryptionMethod;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::{Error, ErrorKind, Result};
 
-/// The length of an initialization vector.
-pub const IV_BYTES: usize = 16;
+pub use encryption::IV_BYTES;
 
 /// An AES key of 128, 192 or 256 bits.
-#[derive(Clone, derive_more::Debug)]
-#[debug("Cipher(aes{}-ctr)", key.len() * 8)]
-pub struct Cipher {
-    key: Bytes,
-}
+#[derive(Clone, Debug)]
+pub struct Cipher(Arc<encryption::Cipher>);
 
 /// Encrypts or decrypts consecutive parts of one file in place.
 pub(crate) type Keystream = Box<dyn FnMut(&mut [u8]) + Send>;
@@ -32,20 +27,23 @@ impl Cipher {
     /// [`ErrorKind::Invalid`] if the method is not AES-CTR, or the key has the wrong length for it.
     pub fn from_info(info: Option<&CipherInfo>) -> Result<Option<Cipher>> {
         let Some(info) = info else { return Ok(None) };
-        let key = info.cipher_key.clone();
-        let key_bytes = match EncryptionMethod::try_from(info.cipher_type) {
+        let key = &info.cipher_key;
+        let method = match EncryptionMethod::try_from(info.cipher_type) {
             Ok(EncryptionMethod::Plaintext) => return Ok(None),
             Ok(EncryptionMethod::Unknown) if key.is_empty() => return Ok(None),
-            Ok(EncryptionMethod::Aes128Ctr) => 16,
-            Ok(EncryptionMethod::Aes192Ctr) => 24,
-            Ok(EncryptionMethod::Aes256Ctr) => 32,
+            Ok(EncryptionMethod::Aes128Ctr) => Method::Aes128Ctr,
+            Ok(EncryptionMethod::Aes192Ctr) => Method::Aes192Ctr,
+            Ok(EncryptionMethod::Aes256Ctr) => Method::Aes256Ctr,
             _ => return Err(Error::invalid("unsupported encryption method; use aes128-ctr, aes192-ctr or aes256-ctr")),
         };
-        if key.len() != key_bytes {
-            let why = format!("the encryption key has {} bytes, but its method needs {key_bytes}", key.len());
-            return Err(Error::invalid(why));
-        }
-        Ok(Some(Cipher { key }))
+        let wrong_length = || {
+            Error::invalid(format!(
+                "the encryption key has {} bytes, but its method needs {}",
+                key.len(),
+                method.key_bytes()
+            ))
+        };
+        Ok(Some(Cipher(Arc::new(encryption::Cipher::new(method, key).ok_or_else(wrong_length)?))))
     }
 
     /// Encrypts or decrypts a whole file in place, on the calling thread.
@@ -57,18 +55,14 @@ impl Cipher {
     }
 
     pub(crate) fn keystream(&self, iv: &[u8]) -> Result<Keystream> {
-        match self.key.len() {
-            16 => keystream::<Ctr128BE<Aes128>>(&self.key, iv),
-            24 => keystream::<Ctr128BE<Aes192>>(&self.key, iv),
-            _ => keystream::<Ctr128BE<Aes256>>(&self.key, iv),
-        }
+        let wrong_iv =
+            |_| Error::invalid(format!("the file's encryption IV has {} bytes instead of {IV_BYTES}", iv.len()));
+        let (cipher, iv, mut offset) = (self.0.clone(), iv.try_into().map_err(wrong_iv)?, 0);
+        Ok(Box::new(move |data| {
+            cipher.apply(&iv, offset, data);
+            offset += data.len() as u64;
+        }))
     }
-}
-
-fn keystream<C: KeyIvInit + StreamCipher + Send + 'static>(key: &[u8], iv: &[u8]) -> Result<Keystream> {
-    let wrong_iv = |_| Error::invalid(format!("the file's encryption IV has {} bytes instead of {IV_BYTES}", iv.len()));
-    let mut cipher = C::new_from_slices(key, iv).map_err(wrong_iv)?;
-    Ok(Box::new(move |data| cipher.apply_keystream(data)))
 }
 
 /// Returns an initialization vector from the system's random source. Each file needs its own.

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use base::TokenBucket;
 use bytes::{Bytes, BytesMut};
+use encryption::Encryption;
 use ring::digest::{self, SHA256};
 
 use crate::backend::{Backend, Name, Source};
@@ -31,23 +32,27 @@ pub fn sha256(data: &[u8]) -> Bytes {
 }
 
 impl Storage {
-    /// Copies `name` to the new local file `target`, which is not synced. `decryption` has the key and the file's IV.
+    /// Copies `name` to the new local file `target`, which is not synced, and is encrypted with the given keys.
+    /// `decryption` has the key and the IV of `name`.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`] if the file differs from `expected`. No error leaves `target` behind.
     pub async fn download(
         &self,
         name: &str,
-        target: &Path,
+        (target, encryption): (&Path, &Encryption),
         expected: Expected,
         decryption: Option<(&Cipher, &[u8])>,
         limiter: Option<&TokenBucket>,
     ) -> Result<()> {
         let keystream = decryption.map(|(cipher, iv)| cipher.keystream(iv)).transpose()?;
-        let target = target.to_owned();
+        let (target, encrypted) = (target.to_owned(), encryption.start_file());
         let start = move |backend: &dyn Backend, name: &Name| {
             let source = Check::start(backend, name, expected)?;
-            Ok(Download { source, keystream, target: NewFile::create(target.clone()).map_err(in_file(&target))? })
+            let (mut file, (header, at_rest)) =
+                (NewFile::create(target.clone()).map_err(in_file(&target))?, encrypted.unzip());
+            file.write(&header.unwrap_or_default()).map_err(in_file(&target))?;
+            Ok(Download { source, keystream, target: LocalCopy { file, at_rest, size: 0 } })
         };
         self.transfer("read", name, start, limiter).await
     }
@@ -162,18 +167,26 @@ struct Download<T> {
     target: T,
 }
 
-impl Transfer for Download<NewFile> {
+struct LocalCopy {
+    file: NewFile,
+    at_rest: Option<encryption::Keystream>,
+    size: u64,
+}
+
+impl Transfer for Download<LocalCopy> {
     type Output = ();
 
     fn step(&mut self) -> Result<Option<usize>> {
         let Some(chunk) = self.source.next()? else { return Ok(None) };
-        let chunk = apply(&mut self.keystream, chunk);
-        self.target.write(&chunk).map_err(|error| Error::from(error).context("cannot write its local copy"))?;
+        let (mut chunk, copy) = (BytesMut::from(apply(&mut self.keystream, chunk)), &mut self.target);
+        copy.at_rest.iter().for_each(|keystream| keystream.apply(copy.size, &mut chunk));
+        copy.size += chunk.len() as u64;
+        copy.file.write(&chunk).map_err(|error| Error::from(error).context("cannot write its local copy"))?;
         Ok(Some(chunk.len()))
     }
 
     fn finish(&mut self) -> Result<()> {
-        self.source.finish().map(|()| self.target.keep())
+        self.source.finish().map(|()| self.target.file.keep())
     }
 }
 

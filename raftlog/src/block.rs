@@ -2,9 +2,13 @@
 //!
 //! A block starts at a multiple of [`UNIT`] and occupies whole units. Its first word is [`MAGIC`]. That word is escaped
 //! at the start of every later unit, so client data is never mistaken for a block, even inside a torn block.
+//!
+//! Records are encrypted before the escapes and the CRC. Finding and linking blocks therefore needs no key, and a
+//! missing key never looks like a torn block.
 
 use base::ShardId;
 use bytes::Bytes;
+use encryption::{DecryptError, Encryption};
 
 use super::COUNTER_MAX;
 
@@ -14,8 +18,10 @@ pub(crate) const UNIT: usize = 4096;
 pub(crate) const HEADER: usize = 96;
 /// The first bytes of a block. Read as a little-endian number, it exceeds every unit number.
 pub(crate) const MAGIC: [u8; 4] = *b"BRLG";
-/// Version of the format that this code writes, and the newest that it reads.
-pub(crate) const VERSION: u16 = 1;
+/// The format version of a block in plain text.
+const PLAIN_VERSION: u16 = 1;
+/// The version of a block whose records are encrypted, and the newest that this code reads.
+pub(crate) const VERSION: u16 = 2;
 
 /// The purpose of a block. Informational only.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,9 +42,10 @@ impl Flags {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) flags: Flags,
+    pub(crate) is_encrypted: bool,
     /// CRC-32C over header and payload, without this field.
     pub(crate) crc: u32,
-    /// Length of the records in bytes.
+    /// Length of the stored records in bytes.
     pub(crate) length: u32,
     pub(crate) shard: u32,
     /// CRC of the previous block in the log.
@@ -130,7 +137,7 @@ pub(crate) fn write(header: &mut Header, payload: &[u8], out: &mut [u8]) {
         at += bytes.len();
     };
     put(&MAGIC);
-    put(&VERSION.to_le_bytes());
+    put(&if header.is_encrypted { VERSION } else { PLAIN_VERSION }.to_le_bytes());
     put(&header.flags.0.to_le_bytes());
     put(&[0; 4]);
     put(&header.length.to_le_bytes());
@@ -177,6 +184,7 @@ pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
     let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
     let header = Header {
         flags: Flags(u16_at(6)),
+        is_encrypted: u16_at(4) == VERSION,
         crc: u32_at(8),
         length: u32_at(12),
         shard: u32_at(16),
@@ -196,7 +204,7 @@ pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
     if end > bytes.len() as u64 || header.crc != checksum(&bytes[..end as usize]) {
         return Parsed::Nothing;
     }
-    if u16_at(4) != VERSION {
+    if !(PLAIN_VERSION..=VERSION).contains(&u16_at(4)) {
         return Parsed::Newer(u16_at(4));
     }
     if header.shard != shard.0 || header.unit != unit {
@@ -205,10 +213,19 @@ pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
     Parsed::Block(header)
 }
 
-/// Copies the records out of a block that [`parse`] accepted. Returns `None` if its escapes are invalid.
+/// Copies the stored records out of a block that [`parse`] accepted. Returns `None` if its escapes are invalid.
 pub(crate) fn records(header: &Header, bytes: &[u8]) -> Option<Bytes> {
     let payload = bytes.get(HEADER..HEADER + body_len(header.length, header.escapes))?;
     unescape(Bytes::copy_from_slice(payload), header.length, header.escapes)
+}
+
+/// Returns the plain text of a block's stored records.
+pub(crate) fn decrypt(stored: Bytes, is_encrypted: bool, encryption: &Encryption) -> Result<Bytes, DecryptError> {
+    if !is_encrypted {
+        return Ok(stored);
+    }
+    let mut records = Vec::from(stored);
+    encryption.decrypt_record(&mut records).map(|()| records.into())
 }
 
 /// Calls `found` for each intact block in `bytes`, which hold a whole segment.
@@ -238,6 +255,7 @@ mod tests {
     fn header(length: usize, escapes: u32) -> Header {
         Header {
             flags: Flags::SEAL,
+            is_encrypted: length % 2 == 1,
             crc: 0,
             length: length as u32,
             shard: 3,
@@ -333,11 +351,11 @@ mod tests {
     #[test]
     fn newer_version_is_reported_only_with_a_valid_checksum() {
         let (_, mut bytes) = block(vec![1; 10]);
-        bytes[4..6].copy_from_slice(&2u16.to_le_bytes());
+        bytes[4..6].copy_from_slice(&3u16.to_le_bytes());
         assert_eq!(parse(ShardId(3), 2, &bytes), Parsed::Nothing);
         let crc = checksum(&bytes[..HEADER + 12]);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
-        assert_eq!(parse(ShardId(3), 2, &bytes), Parsed::Newer(2));
+        assert_eq!(parse(ShardId(3), 2, &bytes), Parsed::Newer(3));
         assert_eq!(parse(ShardId(3), 2, &[0xFF; UNIT]), Parsed::Nothing);
         bytes[12..16].fill(0xFF);
         bytes[80..84].fill(0xFF);

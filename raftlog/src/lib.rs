@@ -12,6 +12,8 @@
 //!   tracks the live records, and [`RaftLog::purge`] recycles segments that have none.
 //! - One write is in flight at a time. The format allows more: each block holds its predecessor's CRC and the highest
 //!   block sequence number that was durable when the block was written.
+//! - A file holds either plain or encrypted blocks. When encryption is turned on or off, the files of the other kind are
+//!   purged early, and deleted instead of reused.
 //!
 //! The crate treats entries and lifecycle payloads as opaque. See docs/reference/formats.md for the format.
 
@@ -31,6 +33,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use base::{Instant, PeerId, RegionId, ShardId};
+use encryption::Encryption;
 use executor::LogSync;
 
 pub use disk::{Disk, DiskFile, LogFiles, SyncProbe};
@@ -78,6 +81,8 @@ pub struct LogConfig {
     /// consecutive entries of one peer and takes 48 bytes.
     #[default(1 << 18)]
     pub index_runs_max: u64,
+    /// The node's data keys, which must be loaded before the log is opened.
+    pub encryption: Encryption,
     /// Injected bug for tests: skips all syncs.
     pub injected_no_sync: bool,
     /// Injected bug for tests: a purge does not rewrite hard states.
@@ -184,6 +189,21 @@ impl<D: Disk> RaftLog<D> {
     pub fn size_bytes(&self) -> u64 {
         let state = self.state.borrow();
         state.used_bytes() + state.free_bytes()
+    }
+
+    /// Returns the keys that the log uses.
+    pub fn encryption(&self) -> &Encryption {
+        &self.config.encryption
+    }
+
+    /// Returns the size of the files that may hold plain text, including spares.
+    pub fn plain_bytes(&self) -> u64 {
+        let state = self.state.borrow();
+        if !state.is_encrypted {
+            return state.used_bytes() + state.free_bytes();
+        }
+        let files = state.segments.range(..state.foreign_below).map(|(_, segment)| segment).chain(&state.discard);
+        files.filter(|segment| segment.is_foreign).map(|segment| segment.file.len_bytes()).sum()
     }
 
     /// Returns the size of the segment files in use.

@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
+use encryption::{DecryptError, Encryption};
 use executor::AlignedBuf;
 
 use super::block::{self, Flags, Header, Parsed, UNIT};
@@ -96,7 +97,10 @@ pub enum OpenError {
     /// A newer release wrote the log.
     #[error("{file} has format version {version}, but this release supports only versions up to {known}")]
     NewerFormat { file: String, version: u16, known: u16 },
-    /// A block has a valid checksum, but is not valid in format version 1.
+    /// A block is intact, but its data key is missing.
+    #[error("the Raft log cannot be decrypted: {0}")]
+    UnknownKey(DecryptError),
+    /// A block has a valid checksum, but is not valid in its format version.
     #[error(
         "the Raft log's block in segment {segment} unit {unit} has a valid checksum but an invalid header or record; \
          start the release that wrote it, or replace this store"
@@ -133,14 +137,14 @@ impl<D: Disk> RaftLog<D> {
         config: LogConfig,
         engine: &EngineState,
     ) -> Result<(RaftLog<D>, Recovered), OpenError> {
-        let mut scanned = scan(&disk, shard, config.replay_cap_bytes).await?;
+        let mut scanned = scan(&disk, shard, config.replay_cap_bytes, config.encryption.is_enabled()).await?;
         if let Some(ScannedBlock { header, .. }) = scanned.blocks.iter().find(|block| !block.header.is_valid()) {
             return Err(OpenError::Malformed { segment: header.segment, unit: header.unit });
         }
         let linked = recover::link(&scanned.blocks);
         let mut replay = Replay::new(engine);
         for block in linked.chain.iter().chain(&linked.salvage) {
-            scanned.replay(shard, block, &mut replay).await?;
+            scanned.replay(shard, block, &config.encryption, &mut replay).await?;
         }
         let mut recovered = replay.finish(&linked);
         recovered.stats.files = scanned.files.len() as u64;
@@ -173,7 +177,8 @@ impl<D: Disk> RaftLog<D> {
         }
         if let Some(ScannedBlock { header, .. }) = linked.chain.last() {
             let mut state = self.state.borrow_mut();
-            let bytes = state.segments[&header.segment].file.len_bytes();
+            let Segment { file, is_foreign, .. } = &state.segments[&header.segment];
+            let bytes = if *is_foreign { 0 } else { file.len_bytes() };
             let units = u32::try_from(bytes / UNIT as u64).unwrap_or(u32::MAX);
             state.tail = Tail { segment: header.segment, unit: header.unit + header.units(), units };
             (state.sequence, state.previous) = (header.sequence, header.crc);
@@ -236,7 +241,12 @@ struct ScannedFile<F> {
 
 /// Finds the blocks of all files. Keeps up to `keep_bytes` of possibly live files in memory, so that a log within its
 /// replay cap is read only once. The replay frees each buffer when it is done with it.
-async fn scan<D: Disk>(disk: &D, shard: ShardId, keep_bytes: u64) -> Result<Scanned<D::File>, OpenError> {
+async fn scan<D: Disk>(
+    disk: &D,
+    shard: ShardId,
+    keep_bytes: u64,
+    encrypts: bool,
+) -> Result<Scanned<D::File>, OpenError> {
     let mut scanned = Scanned { files: Vec::new(), blocks: Vec::new(), replaying: None };
     // Cached files, ordered by their newest segment. Spare files have only old blocks, or none.
     let (mut kept, mut kept_bytes, mut oldest) = (BTreeSet::new(), 0, 0);
@@ -250,8 +260,13 @@ async fn scan<D: Disk>(disk: &D, shard: ShardId, keep_bytes: u64) -> Result<Scan
         let found = |header: Header| scanned.blocks.push(ScannedBlock { file: at, header });
         let too_new = |version| OpenError::NewerFormat { file: name.clone(), version, known: block::VERSION };
         block::scan(shard, bytes.as_slice(), found).map_err(too_new)?;
-        scanned.files.push(ScannedFile { segment: Segment { name, file }, bytes: Some(bytes) });
         let headers = scanned.blocks.iter().rev().take_while(|block| block.file == at).map(|block| &block.header);
+        let is_foreign = match headers.clone().next() {
+            Some(_) => headers.clone().any(|header| header.is_encrypted != encrypts),
+            // The file is new, or its only write was torn.
+            None => encrypts && bytes.as_slice().chunks(UNIT).any(|unit| unit != [0; UNIT]),
+        };
+        scanned.files.push(ScannedFile { segment: Segment { name, file, is_foreign }, bytes: Some(bytes) });
         oldest = headers.clone().map(|header| header.oldest).fold(oldest, u64::max);
         kept.insert((headers.map(|header| header.segment).max(), at));
         kept_bytes += scanned.files[at].segment.file.len_bytes();
@@ -276,7 +291,13 @@ async fn read_all<F: DiskFile>(file: &F) -> io::Result<AlignedBuf> {
 
 impl<F: DiskFile> Scanned<F> {
     /// Replays the records of one block.
-    async fn replay(&mut self, shard: ShardId, block: &ScannedBlock, replay: &mut Replay<'_>) -> Result<(), OpenError> {
+    async fn replay(
+        &mut self,
+        shard: ShardId,
+        block: &ScannedBlock,
+        encryption: &Encryption,
+        replay: &mut Replay<'_>,
+    ) -> Result<(), OpenError> {
         let header = &block.header;
         // The blocks of one file are replayed consecutively.
         if let Some(done) = self.replaying.replace(block.file).filter(|before| *before != block.file) {
@@ -292,9 +313,13 @@ impl<F: DiskFile> Scanned<F> {
         let malformed = || OpenError::Malformed { segment: header.segment, unit: header.unit };
         // The file may have been read again since the scan, so verify the block again.
         let same = block::parse(shard, header.unit, bytes) == Parsed::Block(*header);
-        let records = block::records(header, bytes).filter(|_| same);
+        let stored = block::records(header, bytes).filter(|_| same).ok_or_else(malformed)?;
+        let records = block::decrypt(stored, header.is_encrypted, encryption).map_err(|error| match error {
+            DecryptError::UnknownKey(_) => OpenError::UnknownKey(error),
+            DecryptError::Corrupt => malformed(),
+        })?;
         let at = BlockAddr { segment: header.segment, unit: header.unit };
-        for framed in record::decode_all(records.ok_or_else(malformed)?) {
+        for framed in record::decode_all(records) {
             replay.apply(framed.map_err(|_| malformed())?, at);
         }
         replay.stats.blocks += 1;
@@ -316,6 +341,8 @@ impl<F: DiskFile> Scanned<F> {
                 None => state.recycle(scan.segment),
             }
         }
+        let last_foreign = state.segments.iter().rfind(|(_, segment)| segment.is_foreign);
+        state.foreign_below = last_foreign.map_or(0, |(number, _)| number + 1);
         state.next_segment = linked.last_segment + 1;
         state.sequence = linked.last_sequence;
         state.durable = linked.last_durable;

@@ -49,7 +49,12 @@ impl<D: Disk> RaftLog<D> {
     fn needs_rewrite(&self) -> bool {
         let used = self.unretained_bytes();
         let is_mostly_dead = || used > 2 * self.config.segment_bytes && self.live_bytes() <= used / 2;
-        used > self.config.rewrite_threshold_bytes() || (self.is_low_on_space.get() && is_mostly_dead())
+        let state = self.state.borrow();
+        used > self.config.rewrite_threshold_bytes()
+            || (self.is_low_on_space.get() && is_mostly_dead())
+            || (state.foreign_below > state.oldest
+                && state.first_live() < state.foreign_below
+                && self.live_bytes() <= used / 2)
     }
 
     /// While the store is low on disk space, the log frees segments early and keeps no files beyond the spares.
@@ -63,8 +68,8 @@ impl<D: Disk> RaftLog<D> {
         self.unretained_bytes() > self.config.replay_cap_bytes / 2 * 5
     }
 
-    /// Frees obsolete segments, and creates or removes spares. If the log is about twice its replay cap or disk space
-    /// is low, it first rewrites the live records of the oldest segments. Does nothing while another purge runs.
+    /// Frees obsolete segments, and creates or removes spares. If the log is about twice its replay cap, disk space
+    /// is low or encryption was turned on or off, it first rewrites the live records of the oldest segments. Does nothing while another purge runs.
     pub async fn purge(&self) -> Result<PurgeStats, LogError> {
         let mut stats = PurgeStats::default();
         if self.is_purging.replace(true) {

@@ -142,7 +142,8 @@ impl<D: Disk> RaftLog<D> {
         for block in closed {
             first = first.min(block.at.unit);
             if (start..=end).contains(&block.at.unit) {
-                records.push(block::unescape(block.payload.clone(), block.length, block.escapes));
+                let stored = block::unescape(block.payload.clone(), block.length, block.escapes);
+                records.push(stored.and_then(|stored| self.decrypt(stored, state.is_encrypted)));
             }
         }
         if let Some(open) = state.open.as_ref().filter(|open| open.at.segment == segment) {
@@ -153,6 +154,11 @@ impl<D: Disk> RaftLog<D> {
         }
         let file = state.segments.get(&segment).map(|s| Rc::clone(&s.file));
         (records, first, file)
+    }
+
+    /// The open has found the keys of all earlier blocks, so only corruption can make this fail.
+    fn decrypt(&self, stored: Bytes, is_encrypted: bool) -> Option<Bytes> {
+        block::decrypt(stored, is_encrypted, &self.config.encryption).ok()
     }
 
     /// Appends the records of the blocks that start in units `start..=last`. Corrupt blocks are skipped, so that their
@@ -180,7 +186,8 @@ impl<D: Disk> RaftLog<D> {
                 let at = (unit - start) as usize * UNIT;
                 let block = match block::parse(self.shard, unit, &bytes.as_slice()[at..]) {
                     block::Parsed::Block(header) if header.segment == segment => {
-                        block::records(&header, &bytes.as_slice()[at..]).map(|records| (records, header.units()))
+                        let stored = block::records(&header, &bytes.as_slice()[at..]);
+                        stored.and_then(|stored| self.decrypt(stored, header.is_encrypted)).zip(Some(header.units()))
                     }
                     _ => None,
                 };

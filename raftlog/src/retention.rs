@@ -1,7 +1,8 @@
 //! Keeps obsolete segments for followers that still need their entries.
 //!
 //! A retained segment has no live record, so retention only postpones its recycling. It does not count towards the
-//! limits that make the log rewrite records or hold back writers.
+//! limits that make the log rewrite records or hold back writers. Segments from before encryption was turned on or off
+//! are not retained.
 
 use base::RegionId;
 
@@ -39,6 +40,6 @@ impl<F: DiskFile> State<F> {
     pub(crate) fn first_needed(&self) -> u64 {
         let live = self.first_live();
         let Some(Retention { first_segment, segments_max }) = self.index.retention else { return live };
-        first_segment.max(live.saturating_sub(segments_max)).clamp(self.oldest, live)
+        first_segment.max(live.saturating_sub(segments_max)).max(self.foreign_below).clamp(self.oldest, live)
     }
 }

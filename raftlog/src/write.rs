@@ -9,6 +9,7 @@ use std::task::{Poll, Waker};
 
 use base::{Instant, PeerId, RegionId};
 use bytes::Bytes;
+use encryption::{Encryption, TRAILER_BYTES};
 use executor::{AlignedBuf, FillRate};
 
 use super::block::{self, Flags, Header, UNIT};
@@ -32,6 +33,8 @@ pub struct CommitStats {
 pub(crate) struct Segment<F> {
     pub(crate) name: String,
     pub(crate) file: Rc<F>,
+    /// The file may hold plain text although new blocks are encrypted, or the reverse. It gets no new block.
+    pub(crate) is_foreign: bool,
 }
 
 /// A block that still accepts records.
@@ -76,10 +79,15 @@ pub(crate) struct State<F> {
     pub(crate) planned: BTreeMap<u64, u32>,
     /// Unused files of the configured size.
     pub(crate) free: Vec<Segment<F>>,
-    /// Unused files of any other size, to be removed.
+    /// Unused files that are foreign or have another size, to be removed.
     pub(crate) discard: Vec<Segment<F>>,
     pub(crate) segment_units: u32,
     block_bytes: usize,
+    encryption: Encryption,
+    /// Whether new blocks are encrypted.
+    pub(crate) is_encrypted: bool,
+    /// No segment from this one on has a foreign file.
+    pub(crate) foreign_below: u64,
     pub(crate) next_segment: u64,
     /// The number in the name of the next new file.
     pub(crate) next_name: u64,
@@ -112,6 +120,9 @@ impl<F> State<F> {
             discard: Vec::new(),
             segment_units: u32::try_from(config.segment_bytes / UNIT as u64).expect("a segment is below 16 TiB"),
             block_bytes: config.block_bytes,
+            encryption: config.encryption.clone(),
+            is_encrypted: config.encryption.is_enabled(),
+            foreign_below: 0,
             next_segment: 1,
             next_name: 1,
             tail: Tail::default(),
@@ -203,22 +214,25 @@ impl<F> State<F> {
         }
         let full = self.open.as_ref().is_some_and(|open| {
             let length = open.records.len() + bytes.len();
-            length > self.block_bytes || open.at.unit + block::units_bound(length) > self.tail.units
+            length > self.block_bytes || open.at.unit + self.units_bound(length) > self.tail.units
         });
         if full {
             self.close();
         }
         let mut open = match self.open.take() {
             Some(open) => open,
-            None => {
-                OpenBlock { at: self.allocate_block(block::units_bound(bytes.len())), records: Vec::new(), count: 0 }
-            }
+            None => OpenBlock { at: self.allocate_block(self.units_bound(bytes.len())), records: Vec::new(), count: 0 },
         };
         bytes.put(&mut open.records);
         open.count += 1;
         self.index.apply(record, rewritten, bytes.len(), open.at);
         self.open = Some(open);
         Ok(())
+    }
+
+    /// Returns an upper bound on the units of a new block with `length` bytes of records.
+    fn units_bound(&self, length: usize) -> u32 {
+        block::units_bound(length + if self.is_encrypted { TRAILER_BYTES } else { 0 })
     }
 
     /// Returns the address for a block of at most `units`: in the current segment, or at the start of a new one.
@@ -240,6 +254,9 @@ impl<F> State<F> {
     }
 
     fn push_closed(&mut self, at: BlockAddr, mut records: Vec<u8>, count: u32, flags: Flags) {
+        if self.is_encrypted {
+            self.encryption.encrypt_record(&mut records);
+        }
         let length = records.len() as u32;
         let escapes = block::escape(&mut records);
         let (payload, event) = (Bytes::from(records), self.index.last_event);
@@ -257,6 +274,7 @@ impl<F> State<F> {
     fn header(&self, block: &ClosedBlock, shard: u32) -> Header {
         Header {
             flags: block.flags,
+            is_encrypted: self.is_encrypted,
             crc: 0,
             length: block.length,
             shard,
@@ -288,7 +306,7 @@ impl<F: DiskFile> State<F> {
 
     /// Queues an unused file for reuse or removal.
     pub(crate) fn recycle(&mut self, segment: Segment<F>) {
-        if segment.file.len_bytes() == u64::from(self.segment_units) * UNIT as u64 {
+        if !segment.is_foreign && segment.file.len_bytes() == u64::from(self.segment_units) * UNIT as u64 {
             self.free.push(segment);
         } else {
             self.discard.push(segment);
@@ -465,7 +483,7 @@ impl<D: Disk> RaftLog<D> {
             super::disk::file_name(state.next_name - 1)
         };
         match self.disk.create(&name, bytes, rate).await {
-            Ok(file) => Ok(Segment { name, file: Rc::new(file) }),
+            Ok(file) => Ok(Segment { name, file: Rc::new(file), is_foreign: false }),
             Err(error) => {
                 // Best effort: the next open also discards a partial file without blocks.
                 let _ = self.disk.remove(&name).await;

@@ -65,6 +65,11 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Returns the node's data keys. The engines must have been given the same handle as the Raft logs.
+    pub(crate) fn encryption(&self) -> &encryption::Encryption {
+        &self.log.encryption
+    }
+
     /// Returns the settings for outgoing connections.
     pub(crate) fn channel_config(&self) -> net::ChannelConfig {
         net::ChannelConfig { tls: self.server.tls.clone(), ..Default::default() }

@@ -11,6 +11,8 @@ pub enum NodeError {
     /// The node's identity is unreadable or does not match the cluster or the configuration.
     #[error(transparent)]
     Ident(#[from] IdentError),
+    #[error(transparent)]
+    Keys(#[from] encryption::KeyError),
     #[error("{what}: {source}")]
     Io { what: String, source: std::io::Error },
     #[error("failed to reach PD: {0}")]

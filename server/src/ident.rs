@@ -13,12 +13,17 @@ use crate::{NodeConfig, NodeError, shard_dir};
 
 /// The format of a directory that may hold inline values.
 const FORMAT: u32 = 2;
+/// The format of a directory that has data keys.
+const ENCRYPTED_FORMAT: u32 = 3;
 
 /// The contents of `node.json`. See docs/reference/formats.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdent {
-    /// The version of the directory's format: 1, or 2 once the version gate has opened.
+    /// The version of the directory's format: 1, or 2 once the version gate has opened, or 3 once it has data keys.
     pub format: u32,
+    /// With format 3: whether the format would otherwise be 1.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_gate: bool,
     /// The cluster that the node belongs to.
     pub cluster_id: u64,
     /// The node's store id.
@@ -63,7 +68,7 @@ impl NodeIdent {
         };
         let ident: NodeIdent =
             serde_json::from_slice(&text).map_err(|error| IdentError::Unreadable(error.to_string()))?;
-        if !(1..=FORMAT).contains(&ident.format) {
+        if !(1..=ENCRYPTED_FORMAT).contains(&ident.format) {
             return Err(IdentError::Unreadable(format!("unknown format {}", ident.format)).into());
         }
         Ok(Some(ident))
@@ -86,13 +91,23 @@ impl NodeIdent {
     }
 
     pub(crate) fn is_upgraded(&self) -> bool {
-        self.format == FORMAT
+        self.format >= FORMAT && !self.awaits_gate
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.format == ENCRYPTED_FORMAT
+    }
+
+    /// Returns the identity with the format that requires data keys, and that releases without encryption refuse.
+    fn encrypted(self) -> NodeIdent {
+        NodeIdent { format: ENCRYPTED_FORMAT, awaits_gate: !self.is_upgraded(), ..self }
     }
 
     /// Records the format that old releases refuse.
     pub(crate) async fn upgrade(&mut self, data_dir: &Path) -> Result<(), NodeError> {
-        NodeIdent { format: FORMAT, ..self.clone() }.store(data_dir).await?;
-        self.format = FORMAT;
+        let upgraded = NodeIdent { format: self.format.max(FORMAT), awaits_gate: false, ..self.clone() };
+        upgraded.store(data_dir).await?;
+        *self = upgraded;
         Ok(())
     }
 
@@ -137,6 +152,7 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
         }
         None => NodeIdent {
             format: 1,
+            awaits_gate: false,
             cluster_id: pd.cluster_id(),
             store_id: pd.alloc_id().await.map_err(pd_error)?,
             api: api_name(config.api).into(),
@@ -147,13 +163,14 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
         },
     };
     let started = ident.for_next_start(cores, executor::unix_time().seconds());
+    let started = if config.encryption().has_keys() { started.encrypted() } else { started };
     match started.store(&config.data_dir).await {
         Ok(()) => {
             let nonce = executor::with_rng(base::Prng::next_u64);
             let start = StoreStart { count: started.starts, nonce };
             Ok((started, Some(start)))
         }
-        Err(error) if started.shards > ident.shards => Err(error),
+        Err(error) if started.shards > ident.shards || started.format > ident.format => Err(error),
         // A full disk must not prevent a start.
         Err(error) => {
             tracing::warn!(%error, "failed to record this start in node.json");
@@ -191,7 +208,17 @@ mod tests {
 
     fn ident(start_timestamp: u64) -> NodeIdent {
         let api = api_name(ApiMode::V1).into();
-        NodeIdent { format: 1, cluster_id: 7, store_id: 1, api, shards: 2, removing: false, starts: 3, start_timestamp }
+        NodeIdent {
+            format: 1,
+            awaits_gate: false,
+            cluster_id: 7,
+            store_id: 1,
+            api,
+            shards: 2,
+            removing: false,
+            starts: 3,
+            start_timestamp,
+        }
     }
 
     #[test]
@@ -214,6 +241,15 @@ mod tests {
         let older: NodeIdent = serde_json::from_str(text).expect("an older version's file parses");
         assert_eq!(older, ident(0));
         assert!(!older.is_stale(&registered(100)));
+    }
+
+    #[test]
+    fn encryption_neither_opens_nor_closes_the_version_gate() {
+        for format in [1, 2] {
+            let encrypted = NodeIdent { format, ..ident(0) }.encrypted().encrypted();
+            let stored: NodeIdent = serde_json::from_value(serde_json::json!(encrypted)).expect("valid");
+            assert_eq!((stored.format, stored.is_upgraded()), (3, format == 2));
+        }
     }
 
     #[test]

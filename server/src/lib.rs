@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `config`, `error`, `node` | the node's settings, its start-up errors, and the handle that all cores share |
 //! | `ident` | the store's identity in `node.json` |
+//! | `encryption` | loads the data keys, and reports how much is still plain text |
 //! | `coordinator` | node-wide state on core 0: the region map, merges, the balancer, the deadlock detector |
 //! | `disk_monitor` | watches free disk space |
 //! | `pd` | heartbeats, watermarks, the resolved timestamp |
@@ -27,6 +28,7 @@ mod core_main;
 mod disk_monitor;
 mod dispatch;
 mod drain;
+mod encryption;
 mod error;
 mod gc;
 mod ident;
@@ -50,6 +52,7 @@ pub use config::{
 };
 pub use coordinator::balance::{BalancePolicy, MigrationPlan, RegionLoad};
 pub use core_main::run_core;
+pub use encryption::{EncryptionReport, KeyReport, has_user_data};
 pub use error::{IdentError, NodeError};
 pub use ident::NodeIdent;
 pub use log_repair::check_node_logs;

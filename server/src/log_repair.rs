@@ -26,7 +26,7 @@ pub fn check_node_logs<'a>(
     accept: Option<&'a [metapb::Region]>,
 ) -> LocalBoxFuture<'a, Result<Vec<(ShardId, CorruptionReport)>, NodeError>> {
     Box::pin(async move {
-        let (ident, _lock) = lock_stopped_node(data_dir).await?;
+        let (ident, _lock) = lock_stopped_node(data_dir, log).await?;
         let mut engines = Vec::new();
         for shard in (0..ident.shards).map(ShardId) {
             let (source, dir) = (source.clone(), shard_dir(data_dir, shard).join("engine"));
@@ -59,8 +59,11 @@ pub fn check_node_logs<'a>(
     })
 }
 
-/// Reads the identity of a stopped node, and keeps the node from starting until the lock is dropped.
-pub(crate) async fn lock_stopped_node(data_dir: &Path) -> Result<(NodeIdent, executor::fs::DirLock), NodeError> {
+/// Reads the identity and the data keys of a stopped node, and keeps the node from starting until the lock is dropped.
+pub(crate) async fn lock_stopped_node(
+    data_dir: &Path,
+    log: &LogConfig,
+) -> Result<(NodeIdent, executor::fs::DirLock), NodeError> {
     let io = |what: &str| {
         let what = format!("{what} {}", data_dir.display());
         move |source| NodeError::Io { what, source }
@@ -68,5 +71,6 @@ pub(crate) async fn lock_stopped_node(data_dir: &Path) -> Result<(NodeIdent, exe
     let not_found = || io("found no node.json in")(std::io::ErrorKind::NotFound.into());
     let ident = NodeIdent::load(data_dir).await?.ok_or_else(not_found)?;
     let lock = executor::fs::lock_dir(data_dir).await.map_err(io("failed to lock the data directory"))?;
+    crate::encryption::load_keys(data_dir, &log.encryption).await?;
     Ok((ident, lock))
 }

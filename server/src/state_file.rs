@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use encryption::Encryption;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +25,19 @@ pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> io::Result<T> {
 
 /// Returns `None` if the file is missing or unreadable.
 pub(super) async fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let loaded = executor::fs::read(path).await.and_then(|text| parse(&text));
+    load_encrypted(path, &Encryption::default()).await
+}
+
+/// Like [`load`], for a file with user keys. Encrypts the file if it is from before encryption was turned on.
+pub(super) async fn load_encrypted<T: DeserializeOwned>(path: &Path, encryption: &Encryption) -> Option<T> {
+    let loaded = async {
+        let stored = executor::fs::read(path).await?;
+        if encryption.is_enabled() && !encryption::has_header(&stored) {
+            write(path, &stored, encryption).await;
+        }
+        parse(&encryption.decrypt_file(stored)?)
+    };
+    let loaded = loaded.await;
     if let Some(error) = loaded.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
         tracing::warn!(%error, path = %path.display(), "ignoring an unreadable state file");
     }
@@ -33,8 +46,17 @@ pub(super) async fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Replaces the file atomically. Returns whether that has succeeded.
 pub(super) async fn save(path: &Path, state: &impl Serialize) -> bool {
+    save_encrypted(path, state, &Encryption::default()).await
+}
+
+/// Like [`save`], for a file with user keys.
+pub(super) async fn save_encrypted(path: &Path, state: &impl Serialize, encryption: &Encryption) -> bool {
     let text = serde_json::to_vec(&Stored { format: FORMAT, state }).expect("plain data is valid JSON");
-    let saved = executor::fs::write_atomic(path, &text).await;
+    write(path, &text, encryption).await
+}
+
+async fn write(path: &Path, text: &[u8], encryption: &Encryption) -> bool {
+    let saved = executor::fs::write_atomic_owned(path, encryption.encrypt_file(text)).await;
     if let Err(error) = &saved {
         tracing::warn!(%error, path = %path.display(), "failed to write a state file");
     }

@@ -58,7 +58,7 @@ impl StoreSurvey {
         log: &'a LogConfig,
     ) -> LocalBoxFuture<'a, Result<StoreSurvey, NodeError>> {
         Box::pin(async move {
-            let (ident, _lock) = crate::log_repair::lock_stopped_node(data_dir).await?;
+            let (ident, _lock) = crate::log_repair::lock_stopped_node(data_dir, log).await?;
             let saved = watermarks::load(data_dir, ident.cluster_id).await;
             let mut survey = StoreSurvey::new(&ident, saved);
             for shard in (0..ident.shards).map(ShardId) {

@@ -91,8 +91,8 @@ pub(crate) enum FileReader {
 impl FileReader {
     /// Opens an external file of `engine`.
     pub(crate) fn open(engine: &Engine, path: &Path, start: &[u8]) -> Result<FileReader, EngineError> {
-        if matches!(engine, Engine::Rocks(_)) {
-            return SstReader::open(path, start).map(FileReader::Sst);
+        if let Engine::Rocks(engine) = engine {
+            return engine.read_external_sst(path, start).map(FileReader::Sst);
         }
         let entries = decode_simulated(&engine.read_external_file(path)?);
         let entries = entries.ok_or_else(|| EngineError::Corruption("the file's checksum differs".into()))?;

@@ -92,6 +92,12 @@ fn syntax_error(name: &str, text: &str, error: &toml::de::Error) -> anyhow::Erro
     let Some(span) = error.span() else { return anyhow!("{name}: {}", error.message()) };
     let number = line_at(text.as_bytes(), span.start.min(text.trim_end().len()));
     let line = text.lines().nth(number - 1).unwrap_or_default().trim_matches([' ', '\t']);
+    if line.contains("access-key") {
+        return anyhow!(
+            "{name}, line {number}, which has a credential: {}; check its quotes and commas",
+            error.message()
+        );
+    }
     let quoted: String = line.chars().take(QUOTED_CHARS_MAX).collect();
     anyhow!("{name}, line {number}: `{quoted}`: {}; {}", error.message(), remedy(&quoted, error.message()))
 }

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use encryption::Method;
 use engine::rocks::RocksOptions;
 use pd_client::PdOptions;
 use serde::{Deserialize, Serialize};
 use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
 
-use super::security::{no_encryption, redaction};
+use super::encryption::{MasterKeyType, Secret, secret};
+use super::security::redaction;
 use super::values::{
     GrpcCompression, LogSyncMode, SstCompression, address, boolean, choice, duration, duration_or_millis, integer,
     list, number, path, ratio, size, size_in_bytes, size_in_kib, size_or_auto, string, table,
@@ -320,22 +322,65 @@ keys! {
     /// `true` or `"on"` logs `?` for keys and values, and `"marker"` logs `‹HEX›`. Both hide keys in the web console.
     #[key("security.redact-info-log", "redaction")]
     redact_info_log: base::redact::Mode = base::redact::Mode::Off,
-    /// Must be `"plaintext"`: encryption at rest is not supported.
-    #[key("security.encryption.data-encryption-method", "no_encryption")]
-    data_encryption_method: () = (),
-    /// Must be `"plaintext"`. Any other key under `master-key` is an error.
-    #[key("security.encryption.master-key.type", "no_encryption")]
-    master_key_type: () = (),
-    /// Must be `"plaintext"`. Any other key under `previous-master-key` is an error.
-    #[key("security.encryption.previous-master-key.type", "no_encryption")]
-    previous_master_key_type: () = (),
-    /// Has no effect, as in TiKV without encryption.
+    /// Encryption of new data: `plaintext`, `aes128-ctr`, `aes192-ctr`, `aes256-ctr` or `sm4-ctr`. Any but `plaintext`
+    /// needs a master key, and also encrypts existing plain text in the background.
+    #[key("security.encryption.data-encryption-method", "choice")]
+    data_encryption_method: Method = Method::Plaintext,
+    /// The age at which the data key for new data is replaced; at least 1 s.
     #[key("security.encryption.data-key-rotation-period", "string")]
     data_key_rotation_period: String = "7d".into(),
-    /// Has no effect, as in TiKV without encryption.
+    /// Where the master key is: `file`, `kms`, or `plaintext` for none. A directory that was ever encrypted needs it.
+    #[key("security.encryption.master-key.type", "choice")]
+    master_key_type: MasterKeyType = MasterKeyType::Plaintext,
+    /// For `file`: a file with 64 hexadecimal digits.
+    #[key("security.encryption.master-key.path", "path")]
+    master_key_path: PathBuf = PathBuf::new(),
+    /// For `kms`: `aws`, or empty for the same. Other vendors are refused.
+    #[key("security.encryption.master-key.vendor", "string")]
+    master_key_vendor: String = String::new(),
+    /// For `kms`: the ID, ARN or alias of the key.
+    #[key("security.encryption.master-key.key-id", "string")]
+    master_key_id: String = String::new(),
+    /// For `kms`: the region. If empty, that of the AWS environment.
+    #[key("security.encryption.master-key.region", "string")]
+    master_key_region: String = String::new(),
+    /// For `kms`: the URL of the service. If empty, that of the region.
+    #[key("security.encryption.master-key.endpoint", "string")]
+    master_key_endpoint: String = String::new(),
+    /// For `kms`: the access key ID. If empty, AWS's usual credentials apply. `/config` hides it.
+    #[key("security.encryption.master-key.aws.access-key", "secret")]
+    master_key_access_key: Secret = Secret::default(),
+    /// For `kms`: the secret access key. `/config` hides it.
+    #[key("security.encryption.master-key.aws.secret-access-key", "secret")]
+    master_key_secret_key: Secret = Secret::default(),
+    /// As for `master-key`. A start that needs this key encrypts the data keys with `master-key` again.
+    #[key("security.encryption.previous-master-key.type", "choice")]
+    previous_key_type: MasterKeyType = MasterKeyType::Plaintext,
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.path", "path")]
+    previous_key_path: PathBuf = PathBuf::new(),
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.vendor", "string")]
+    previous_key_vendor: String = String::new(),
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.key-id", "string")]
+    previous_key_id: String = String::new(),
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.region", "string")]
+    previous_key_region: String = String::new(),
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.endpoint", "string")]
+    previous_key_endpoint: String = String::new(),
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.aws.access-key", "secret")]
+    previous_key_access_key: Secret = Secret::default(),
+    /// As for `master-key`.
+    #[key("security.encryption.previous-master-key.aws.secret-access-key", "secret")]
+    previous_key_secret_key: Secret = Secret::default(),
+    /// Has no effect: each file names its own key.
     #[key("security.encryption.enable-file-dictionary-log", "boolean")]
     enable_file_dictionary_log: bool = true,
-    /// Has no effect, as in TiKV without encryption.
+    /// Has no effect: each file names its own key.
     #[key("security.encryption.file-dictionary-rewrite-threshold", "size")]
     file_dictionary_rewrite_threshold: u64 = 1_000_000,
 

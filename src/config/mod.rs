@@ -8,6 +8,7 @@ mod authorization;
 mod connections;
 mod data_dir;
 mod effective;
+mod encryption;
 mod file;
 #[cfg(test)]
 mod file_tests;
@@ -35,6 +36,7 @@ use shard::{ApiMode, SnapshotConfig};
 use crate::logging::LogFile;
 
 pub use data_dir::refuse_foreign_data;
+pub use encryption::{MasterKeyType, Secret};
 pub use flags::{PdArgs, ServeArgs};
 pub use keys::Config;
 pub use machine::Machine;

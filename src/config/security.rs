@@ -1,5 +1,7 @@
 //! The `security` keys. None is ever ignored: an unknown key or an unsupported value stops the start.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, anyhow};
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer, Serializer};
@@ -9,7 +11,14 @@ use super::keys::KEYS;
 use super::spelling;
 
 const MASTER_KEY_SECTIONS: [&str; 2] = ["security.encryption.master-key", "security.encryption.previous-master-key"];
-const SECTIONS: [&str; 4] = ["security", "security.encryption", MASTER_KEY_SECTIONS[0], MASTER_KEY_SECTIONS[1]];
+/// TiKV's KMS vendors other than AWS, each of which has a table in a master key.
+const OTHER_VENDORS: [&str; 3] = ["azure", "gcp", "gcp_v2"];
+
+/// Returns the tables that hold security keys.
+fn sections() -> BTreeSet<&'static str> {
+    let keys = KEYS.iter().map(|known| known.name).filter(|name| is_security_key(name));
+    keys.flat_map(|name| name.match_indices('.').map(move |(end, _)| &name[..end])).collect()
+}
 
 pub(super) fn is_security_key(key: &str) -> bool {
     key.to_ascii_lowercase().starts_with("security")
@@ -17,44 +26,26 @@ pub(super) fn is_security_key(key: &str) -> bool {
 
 /// Returns whether the table `key` is an error even if it is empty.
 pub(super) fn is_unknown_section(key: &str) -> bool {
-    is_security_key(key) && !SECTIONS.contains(&key)
+    is_security_key(key) && !sections().contains(key)
 }
 
 /// Returns the error for an undeclared security key.
 pub(super) fn unknown(key: &str) -> anyhow::Error {
-    if SECTIONS.contains(&key) {
+    if sections().contains(key) {
         return anyhow!("{key} must be a table");
     }
-    if MASTER_KEY_SECTIONS.iter().any(|section| key.starts_with(&format!("{section}."))) {
-        return anyhow!("{key} describes a master key, but {}", encryption_unsupported("remove it"));
+    let in_master_key = MASTER_KEY_SECTIONS.iter().find_map(|section| key.strip_prefix(section)?.strip_prefix('.'));
+    if let Some(vendor) =
+        in_master_key.and_then(|rest| rest.split('.').next()).filter(|name| OTHER_VENDORS.contains(name))
+    {
+        return anyhow!(
+            "{key} is for the KMS of \"{vendor}\", but only that of \"aws\" is supported; use that, or a key file"
+        );
     }
     let keys = KEYS.iter().map(|known| known.name).filter(|name| is_security_key(name));
-    let candidates: Vec<String> = keys.chain(SECTIONS).map(str::to_owned).collect();
+    let candidates: Vec<String> = keys.chain(sections()).map(str::to_owned).collect();
     let nearest = spelling::nearest(key, &candidates).unwrap_or_default();
     anyhow!("unknown key `{key}`, and security settings are never ignored; did you mean `{nearest}`?")
-}
-
-fn encryption_unsupported(remedy: &str) -> String {
-    format!("encryption at rest is not supported; {remedy} and put the data directory on an encrypted volume")
-}
-
-/// An encryption method or master key type, which must be `plaintext`.
-pub(super) mod no_encryption {
-    use super::*;
-
-    pub(in crate::config) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
-        match Value::deserialize(deserializer)? {
-            Value::String(text) if text == "plaintext" => Ok(()),
-            value => {
-                let reason = encryption_unsupported("set it to \"plaintext\"");
-                Err(D::Error::custom(format!("the value is {value}, but {reason}")))
-            }
-        }
-    }
-
-    pub(in crate::config) fn serialize<S: Serializer>(_: &(), serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str("plaintext")
-    }
 }
 
 /// A log redaction mode: a boolean, `on`, `off` or `marker`.

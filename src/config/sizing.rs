@@ -96,7 +96,7 @@ impl Sizing {
             open_ssts: 0,
             background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
             shard: shard_config(config, shards),
-            log: LogConfig { sync, ..LogConfig::default() },
+            log: LogConfig { sync, encryption: config.encryption()?, ..LogConfig::default() },
             server: net::ServerConfig {
                 gzip: config.grpc_compression == GrpcCompression::Gzip,
                 authorizer: config.authorizer(),

@@ -208,9 +208,21 @@ fn size_for(text: &str, machine: Machine, cores: usize) -> Result<Sizing> {
 #[test]
 fn unsupported_and_misspelt_security_keys_are_rejected() {
     for (text, expected) in [
-        ("security.encryption.data-encryption-method = 'aes256-ctr'", "encryption at rest is not supported"),
-        ("security.encryption.master-key.type = 'kms'", "encryption at rest is not supported"),
-        ("security.encryption.previous-master-key.path = '/key'", "encryption at rest is not supported"),
+        ("security.encryption.data-encryption-method = 'aes256-ctr'", "needs security.encryption.master-key"),
+        ("security.encryption.data-encryption-method = 'aes256-gcm'", "expected one of `plaintext`, `aes128-ctr`"),
+        ("security.encryption.master-key.type = 'file'", "master-key.path is not set"),
+        ("security.encryption.master-key = { type = 'kms', key-id = 'k', vendor = 'azure' }", "vendor is \"azure\""),
+        ("security.encryption.master-key.gcp.credential-file-path = '/key'", "the KMS of \"gcp\""),
+        ("security.encryption.master-key = { type = 'file', path = '/key', region = 'r' }", "region needs"),
+        ("security.encryption.master-key = { type = 'kms', key-id = 'k', aws.access-key = 'a' }", "or neither"),
+        ("security.encryption.master-key.aws.acces-key = 'a'", "master-key.aws.access-key`?"),
+        ("security.encryption.previous-master-key = { type = 'file', path = '/key' }", "needs a master-key"),
+        (
+            "[security.encryption]\nmaster-key = { type = 'file', path = '/k' }\ndata-key-rotation-period = '0s'",
+            "at least 1s",
+        ),
+        ("security.encryption.master-key.type = 'kms'", "master-key.key-id is not set"),
+        ("security.encryption.previous-master-key.path = '/key'", "previous-master-key.type = \"file\""),
         ("security.ca_path = 'ca.pem'", "`security.ca-path`?"),
         ("security.cert-alowed-cn = ['pd']", "`security.cert-allowed-cn`?"),
         ("[security.encrypton]", "`security.encryption`?"),
@@ -350,8 +362,23 @@ fn the_environment_overrides_the_file() {
 #[test]
 fn the_environment_does_not_hide_an_unsupported_value_in_the_file() {
     let variables = [("BASALT_SECURITY__ENCRYPTION__DATA_ENCRYPTION_METHOD", "plaintext")];
-    let text = "security.encryption.data-encryption-method = 'aes256-ctr'";
-    assert_rejected(load_with(text, &variables), "encryption at rest");
+    let text = "security.encryption.data-encryption-method = 'aes256-gcm'";
+    assert_rejected(load_with(text, &variables), "aes256-gcm");
+}
+
+#[test]
+fn kms_credentials_reach_another_process_but_no_document() {
+    let text = "[security.encryption.master-key]\ntype = 'kms'\nkey-id = 'k'\n\
+                aws = { access-key = 'CREDENTIAL-1', secret-access-key = 'CREDENTIAL-2' }";
+    let (config, _) = load(text).expect("valid");
+    let errors = [text.replace("-2'", "-2"), text.replace("'CREDENTIAL-2'", "['CREDENTIAL-2']")];
+    let errors = errors.map(|text| format!("{:#}", load(&text).expect_err("invalid")));
+    let shown =
+        format!("{config:?} {:?} {} {} {errors:?}", sized(&config), config.to_json(&sized(&config)), config.info());
+    assert!(!shown.contains("CREDENTIAL"), "{shown}");
+    let variables = config.encryption_variables();
+    let variables = Vec::from_iter(variables.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    assert_eq!(load_with("", &variables).expect("valid").0, config);
 }
 
 #[test]

@@ -19,6 +19,7 @@ impl Config {
             let (given, min) = (format_size(limit), format_size(BUDGET_BYTES_MIN));
             ensure!(limit >= BUDGET_BYTES_MIN, "memory-usage-limit is {given}; a node needs at least {min}");
         }
+        self.encryption()?;
         ensure!(!self.addr.is_empty(), "server.addr must not be empty; write it as host:port");
         ensure!(matches!(self.api_version, 1 | 2), "storage.api-version is {}; it must be 1 or 2", self.api_version);
         ensure!(

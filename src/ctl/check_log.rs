@@ -24,7 +24,7 @@ pub(super) struct CheckLogArgs {
     /// Declare that no other node has replicas, instead of asking PD.
     #[arg(long, alias = "alone", requires = "accept_data_loss")]
     no_other_replicas: bool,
-    /// The node's configuration file.
+    /// The node's configuration file, which an encrypted directory needs for its master key.
     #[arg(long)]
     config: Option<PathBuf>,
 }

@@ -6,6 +6,7 @@ mod check_log;
 mod cluster;
 mod consistency;
 mod console;
+mod encryption;
 mod escape;
 mod health;
 mod keys;
@@ -60,6 +61,8 @@ enum CtlCommand {
     Health,
     /// List the stores with their addresses, version and state.
     Stores,
+    /// Show the encryption method of each store and PD member, and how much of its data is still plain text.
+    Encryption,
     /// List the regions in key order.
     Regions {
         /// Maximum number of regions.
@@ -141,6 +144,7 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::CheckLog(args) => check_log::run(args, connect, console).await,
         CtlCommand::Health => health::run(connect().await, console).await,
         CtlCommand::Stores => connect().await?.stores(console).await,
+        CtlCommand::Encryption => encryption::run(&connect().await?, console).await,
         CtlCommand::Regions { limit } => connect().await?.regions(limit, console).await,
         CtlCommand::Key(command) => Box::pin(keys::run(command, &args.keys, &connect().await?, console)).await,
         CtlCommand::Keyspace { command } => {

@@ -27,6 +27,9 @@ pub(super) struct RecoverPdArgs {
     /// Data directory of a stopped node. Can be repeated.
     #[arg(long, group = "stores")]
     data_dir: Vec<PathBuf>,
+    /// The nodes' configuration file, which encrypted data directories need for their master key.
+    #[arg(long, requires = "data_dir")]
+    config: Option<PathBuf>,
     /// File that --save has written, for example on another machine. Can be repeated.
     #[arg(long, group = "stores", value_name = "FILE")]
     load: Vec<PathBuf>,
@@ -97,7 +100,8 @@ async fn collect(args: &RecoverPdArgs, tls: Option<&net::Tls>) -> Result<Vec<Sto
         surveys.push(ask_node(address, tls).await.with_context(|| format!("failed to examine the node at {address}"))?);
     }
     for dir in &args.data_dir {
-        surveys.push(read_directory(dir).await.with_context(|| format!("failed to examine {}", dir.display()))?);
+        let survey = read_directory(dir, args.config.as_deref()).await;
+        surveys.push(survey.with_context(|| format!("failed to examine {}", dir.display()))?);
     }
     for path in &args.load {
         surveys.extend(read_saved(path).with_context(|| format!("failed to load {}", path.display()))?);
@@ -116,8 +120,8 @@ async fn ask_node(address: &str, tls: Option<&net::Tls>) -> Result<StoreSurvey> 
     Ok(serde_json::from_slice(&response.body)?)
 }
 
-async fn read_directory(dir: &Path) -> Result<StoreSurvey> {
-    let config = Config::load(None)?;
+async fn read_directory(dir: &Path, config: Option<&Path>) -> Result<StoreSurvey> {
+    let config = Config::load(config)?;
     // O_DIRECT matters only to a running node, which checks for it itself.
     executor::LogFile::allow_buffered(true);
     let sizing = Sizing::new(&config, &Machine::detect(), 1, 0)?;

@@ -101,7 +101,7 @@ impl<'a> Replay<'a> {
             .readable_parts(&placement.selected)
             .iter()
             .try_for_each(|range| self.check_complete(range, full_ts))?;
-        let mut sorter = Sorter::new(self.point.log.log_keys(), self.point.sort_bytes)?;
+        let mut sorter = Sorter::new(self.point.sort_bytes)?;
         let add = |row: Row| {
             if is_raw_key(self.log.index.is_api_v2, &row.key) != (self.source.mode == Mode::Raw) {
                 return Ok(());

@@ -1,6 +1,6 @@
 //! Finds the newest row of each key, in key order and with bounded memory.
 //!
-//! Sorted runs go to one temporary file, which has no name and is encrypted with the log's key. Its I/O blocks.
+//! Sorted runs go to one temporary file, which has no name and is encrypted with a key that is never stored. Its I/O blocks.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,6 +9,7 @@ use std::os::unix::fs::FileExt as _;
 
 use backup_log::{Keys, pack, unpack};
 use bytes::Bytes;
+use encryption::{Encryption, Method};
 use prost::Message as _;
 use proto::backup::{CompressionType, DataFileInfo};
 use proto::cdcpb::event::{Entries, Row};
@@ -19,7 +20,7 @@ use crate::{Error, Result};
 const BLOCK_BYTES: usize = 256 << 10;
 
 pub(super) struct Sorter {
-    keys: Keys,
+    encryption: Encryption,
     file: File,
     file_bytes: u64,
     /// The unread blocks of each run, last first.
@@ -44,9 +45,10 @@ fn weight(row: &Row) -> usize {
 }
 
 impl Sorter {
-    pub(super) fn new(keys: Keys, bytes_max: usize) -> Result<Sorter> {
+    pub(super) fn new(bytes_max: usize) -> Result<Sorter> {
         let file = tempfile::tempfile().map_err(Error::Temporary)?;
-        Ok(Sorter { keys, file, file_bytes: 0, runs: Vec::new(), rows: BTreeMap::new(), bytes: 0, bytes_max })
+        let encryption = Encryption::default().with_temporary_key(Method::Aes256Ctr);
+        Ok(Sorter { encryption, file, file_bytes: 0, runs: Vec::new(), rows: BTreeMap::new(), bytes: 0, bytes_max })
     }
 
     pub(super) fn add(&mut self, mut row: Row) -> Result<()> {
@@ -70,9 +72,10 @@ impl Sorter {
                 range_offset: self.file_bytes,
                 ..Default::default()
             };
-            let stored = pack(block.encode_to_vec(), &self.keys, &mut info)?;
+            let mut stored = pack(block.encode_to_vec(), &Keys::default(), &mut info)?;
+            self.encryption.encrypt_record(&mut stored);
             self.file.write_all_at(&stored, self.file_bytes).map_err(Error::Temporary)?;
-            self.file_bytes += info.range_length;
+            self.file_bytes += stored.len() as u64;
             run.push(info);
         }
         run.reverse();
@@ -118,9 +121,10 @@ impl Sorted {
         if self.blocks[run].len() == 0
             && let Some(info) = self.sorter.runs[run].pop()
         {
-            let mut stored = vec![0; info.range_length as usize];
+            let mut stored = vec![0; info.range_length as usize + encryption::TRAILER_BYTES];
             self.sorter.file.read_exact_at(&mut stored, info.range_offset).map_err(Error::Temporary)?;
-            let block = Entries::decode(unpack(stored.into(), &self.sorter.keys, &info)?);
+            self.sorter.encryption.decrypt_record(&mut stored).map_err(|error| Error::Temporary(error.into()))?;
+            let block = Entries::decode(unpack(stored.into(), &Keys::default(), &info)?);
             self.blocks[run] = block.expect("its checksum is right").entries.into_iter();
         }
         self.heads.extend(self.blocks[run].next().map(|row| ((row.key.clone(), run), row)));
@@ -144,10 +148,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn spilled_rows_are_encrypted() -> Result<()> {
+        let (mut sorter, mut value) = (Sorter::new(1)?, vec![0; 64]);
+        base::Prng::new(1).fill(&mut value);
+        sorter.add(Row { key: "key".into(), value: value.clone().into(), ..Row::default() })?;
+        let mut stored = vec![0; sorter.file_bytes as usize];
+        sorter.file.read_exact_at(&mut stored, 0).map_err(Error::Temporary)?;
+        assert!(stored.len() > value.len() && !stored.windows(16).any(|window| *window == value[24..40]));
+        Ok(())
+    }
+
+    #[test]
     fn any_memory_gives_the_newest_row_of_each_key() -> Result<()> {
         for bytes_max in [5000, 3 * BLOCK_BYTES, usize::MAX] {
-            let (mut prng, mut sorter, mut newest) =
-                (base::Prng::new(1), Sorter::new(Keys::default(), bytes_max)?, BTreeMap::new());
+            let (mut prng, mut sorter, mut newest) = (base::Prng::new(1), Sorter::new(bytes_max)?, BTreeMap::new());
             let row = |(key, commit_ts): (String, u64)| Row {
                 key: key.into(),
                 commit_ts,

@@ -1,10 +1,11 @@
-//! Files outside the database: SSTs that wait to be ingested, and the plain files that go with them.
+//! Files outside the database: SSTs that wait to be ingested, and the other files that go with them.
 
 use std::fs;
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use encryption::{FileReader, FileWriter};
 use mvcc::Cf;
 use rocksdb::{Options, SstFileWriter};
 
@@ -77,27 +78,29 @@ impl RocksEngine {
     }
 
     pub(crate) fn append_external_file(&self, path: &Path, bytes: &[u8]) -> Result<(), EngineError> {
-        let opened = fs::OpenOptions::new().create(true).append(true).open(path);
-        let written = opened.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data()));
+        let opened = FileWriter::append(path, self.encryption());
+        let written = opened.and_then(|mut file| file.write(bytes).and_then(|()| file.sync()));
         written.map_err(|error| io_error(path, &error))?;
         sync_parent(path)
     }
 
     pub(crate) fn read_external_file(&self, path: &Path) -> Result<Bytes, EngineError> {
-        fs::read(path).map(Bytes::from).map_err(|error| io_error(path, &error))
+        let read = fs::read(path).and_then(|stored| Ok(self.encryption().decrypt_file(stored)?));
+        read.map(Bytes::from).map_err(|error| io_error(path, &error))
     }
 
     pub(crate) fn external_checksum(&self, path: &Path) -> Result<u32, EngineError> {
-        let mut file = fs::File::open(path).map_err(|error| io_error(path, &error))?;
-        let (mut checksum, mut buffer) = (0, vec![0; 128 << 10]);
-        loop {
-            match file.read(&mut buffer) {
-                Ok(0) => return Ok(checksum),
-                Ok(bytes) => checksum = crc32c::crc32c_append(checksum, &buffer[..bytes]),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(io_error(path, &error)),
+        let read = || {
+            let (file, mut checksum, mut buffer) = (FileReader::open(path, self.encryption())?, 0, vec![0; 128 << 10]);
+            let size = file.size()?;
+            for offset in (0..size).step_by(buffer.len()) {
+                buffer.truncate((size - offset) as usize);
+                file.read_exact_at(&mut buffer, offset)?;
+                checksum = crc32c::crc32c_append(checksum, &buffer);
             }
-        }
+            Ok(checksum)
+        };
+        read().map_err(|error| io_error(path, &error))
     }
 
     pub(crate) fn scan_external_sst<E: From<EngineError>>(
@@ -105,17 +108,17 @@ impl RocksEngine {
         path: &Path,
         visit: EntryVisitor<'_, E>,
     ) -> Result<(), E> {
-        scan_sst(path, visit)
+        let mut reader = self.read_external_sst(path, b"")?;
+        while let Some((key, value)) = reader.next_entry()? {
+            visit(key, value)?;
+        }
+        Ok(())
     }
-}
 
-/// Visits the entries of `file`.
-pub(super) fn scan_sst<E: From<EngineError>>(file: &Path, visit: EntryVisitor<'_, E>) -> Result<(), E> {
-    let mut reader = SstReader::open(file, b"")?;
-    while let Some((key, value)) = reader.next_entry()? {
-        visit(key, value)?;
+    /// Like [`SstReader::open`], for a file that this node may have encrypted.
+    pub fn read_external_sst(&self, path: &Path, start: &[u8]) -> Result<SstReader, EngineError> {
+        SstReader::open_with(path, start, self.encryption())
     }
-    Ok(())
 }
 
 fn unless_missing(path: &Path, removed: std::io::Result<()>) -> Result<(), EngineError> {

@@ -15,13 +15,17 @@
 
 // file_system.rs defines and documents these functions.
 extern "C" {
+struct BasaltKeys;
 struct BasaltSst;
-const BasaltSst* basalt_sst_open(const char* path, uint64_t* size);
+const BasaltSst* basalt_sst_open(const BasaltKeys* keys, const char* path, uint64_t* size, int* header_error);
 void basalt_sst_close(const BasaltSst* sst);
 int64_t basalt_sst_read(const BasaltSst* sst, uint64_t offset, char* buffer, size_t len);
 bool basalt_sst_read_cached(const BasaltSst* sst, uint64_t offset, char* buffer, size_t len);
 void basalt_sst_read_ahead(const BasaltSst* sst, uint64_t offset, size_t len);
 }
+
+// encrypted_files.cc defines this function.
+std::shared_ptr<rocksdb::FileSystem> BasaltEncryptedFiles(const BasaltKeys* keys);
 
 namespace {
 
@@ -37,7 +41,8 @@ bool MayWait(const IOOptions& options) { return options.timeout.count() == 0; }
 // file that is opened for each read (ENOENT).
 IOStatus ReadFailure(const std::string& path, int error) {
   const std::string what = "cannot read " + path;
-  const std::string why = std::generic_category().message(error);
+  const std::string why = error == ENOKEY ? "its data key is not in data-keys; restore the newest data-keys of this node"
+                                          : std::generic_category().message(error);
   const bool is_corrupt = error == EIO || error == ENODATA || error == EILSEQ || error == EBADMSG || error == EUCLEAN ||
                           error == EINVAL || error == ENOENT;
   return is_corrupt ? IOStatus::Corruption(what, why) : IOStatus::IOError(what, why);
@@ -89,7 +94,7 @@ class SstFile final : public rocksdb::FSRandomAccessFile {
 
 class FileSystem final : public rocksdb::FileSystemWrapper {
  public:
-  FileSystem() : FileSystemWrapper(rocksdb::FileSystem::Default()) {}
+  explicit FileSystem(const BasaltKeys* keys) : FileSystemWrapper(BasaltEncryptedFiles(keys)), keys_(keys) {}
 
   const char* Name() const override { return "Basalt"; }
 
@@ -99,7 +104,11 @@ class FileSystem final : public rocksdb::FileSystemWrapper {
   IOStatus NewRandomAccessFile(const std::string& path, const rocksdb::FileOptions& options,
                                std::unique_ptr<rocksdb::FSRandomAccessFile>* result, IODebugContext* debug) override {
     uint64_t size = 0;
-    const BasaltSst* sst = basalt_sst_open(path.c_str(), &size);
+    int header_error = 0;
+    const BasaltSst* sst = basalt_sst_open(keys_, path.c_str(), &size, &header_error);
+    if (header_error != 0) {
+      return ReadFailure(path, header_error);
+    }
     if (sst != nullptr) {
       *result = std::make_unique<SstFile>(sst, path, size);
       return IOStatus::OK();
@@ -112,13 +121,16 @@ class FileSystem final : public rocksdb::FileSystemWrapper {
     }
     return status;
   }
+
+ private:
+  const BasaltKeys* keys_;
 };
 
 }  // namespace
 
-// `options` is a `rocksdb_options_t`, whose only member is a `rocksdb::Options`.
-extern "C" void basalt_use_file_system(rocksdb::Options* options) {
-  // Never destroyed, because RocksDB's threads may run until the process exits.
-  static rocksdb::Env* const env = rocksdb::NewCompositeEnv(std::make_shared<FileSystem>()).release();
-  options->env = env;
+extern "C" rocksdb::Env* basalt_env_create(const BasaltKeys* keys) {
+  return rocksdb::NewCompositeEnv(std::make_shared<FileSystem>(keys)).release();
 }
+
+// `options` is a `rocksdb_options_t`, whose only member is a `rocksdb::Options`.
+extern "C" void basalt_use_env(rocksdb::Options* options, rocksdb::Env* env) { options->env = env; }

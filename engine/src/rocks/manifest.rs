@@ -1,12 +1,13 @@
-//! Removes SSTs from RocksDB's manifest.
+//! Removes SSTs from RocksDB's manifest, and finds the end of an encrypted one.
 //!
 //! RocksDB's API cannot do that: `DeleteFilesInRange` skips level 0, and a compaction has to read the file. This module
 //! appends the `VersionEdit` itself, as `ldb unsafe_remove_sst_file` does. RocksDB ignores a torn last record.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io;
 use std::path::Path;
 
+use encryption::{Encryption, FileWriter};
 use mvcc::Cf;
 use prost::encoding::encode_varint;
 
@@ -17,10 +18,10 @@ const TAG_DELETED_FILE: u64 = 6;
 const TAG_COLUMN_FAMILY: u64 = 200;
 
 /// Durably removes each `(cf, level, number)` from the database in `dir`, which must no longer write its manifest.
-pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)]) -> io::Result<()> {
+pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)], encryption: &Encryption) -> io::Result<()> {
     let current = fs::read_to_string(dir.join("CURRENT"))?;
-    let mut manifest = fs::OpenOptions::new().append(true).open(dir.join(current.trim_end()))?;
-    let offset = manifest.metadata()?.len() as usize;
+    let mut manifest = FileWriter::append(&dir.join(current.trim_end()), encryption)?;
+    let offset = manifest.size() as usize;
     let mut records = Vec::new();
     for &(cf, level, number) in files {
         let mut edit = Vec::new();
@@ -29,8 +30,25 @@ pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)]) -> io::Result<(
         }
         frame(&edit, offset, &mut records);
     }
-    manifest.write_all(&records)?;
-    manifest.sync_all()
+    manifest.write(&records)?;
+    manifest.sync()
+}
+
+/// Returns the length of a decrypted manifest whose stored bytes are all zero from `zeros_from` on.
+///
+/// After a power loss, a file system may show unsynced records as zeros. RocksDB skips those, but would report their
+/// decrypted form as corruption. The ciphertext of a whole record may end with zeros too, so only records are cut off.
+pub(super) fn written_len(plain: &[u8], zeros_from: usize) -> usize {
+    let mut at = 0;
+    while at < zeros_from {
+        let left = BLOCK_BYTES - at % BLOCK_BYTES;
+        at += match plain.get(at..at + HEADER_BYTES) {
+            _ if left < HEADER_BYTES => left,
+            Some(&[_, _, _, _, low, high, _]) => HEADER_BYTES + usize::from(u16::from_le_bytes([low, high])),
+            _ => return plain.len(),
+        };
+    }
+    at.min(plain.len())
 }
 
 /// Appends `record` in RocksDB's log format to `out`, which starts at `offset` in the file.
@@ -64,6 +82,20 @@ fn frame(record: &[u8], offset: usize, out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn zeros_cut_off_only_the_records_that_start_among_them() {
+        let mut plain = Vec::new();
+        let ends = [BLOCK_BYTES - HEADER_BYTES - 3, 20, 30].map(|len| {
+            frame(&vec![1; len], 0, &mut plain);
+            plain.len()
+        });
+        for (zeros_from, len) in
+            [(0, 0), (ends[0], ends[0]), (ends[1] - 2, ends[1]), (ends[1], ends[1]), (ends[2], ends[2])]
+        {
+            assert_eq!(written_len(&plain, zeros_from), len, "zeros from {zeros_from}");
+        }
+    }
 
     #[test]
     fn record_is_fragmented_at_block_boundary() {

@@ -5,6 +5,7 @@
 
 mod admission;
 mod call_counts;
+mod encrypted_files;
 mod external;
 mod ffi;
 mod file_checksum;
@@ -85,6 +86,8 @@ struct Shared {
     links: AtomicU64,
     /// Running recompressions, which RocksDB does not count as compactions.
     recompressions: AtomicU64,
+    /// The live SSTs that are known to be encrypted, by number.
+    encrypted_ssts: Mutex<BTreeSet<u64>>,
     closed: AtomicBool,
     corruption: Arc<CorruptionReports>,
     path: PathBuf,
@@ -130,7 +133,7 @@ impl Drop for SpaceReservation {
 impl RocksEngine {
     /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
-        let gc = Arc::new(GcContext::new(open::horizons(path)?));
+        let gc = Arc::new(GcContext::new(open::horizons(path, &options.encryption)?));
         let opener = Opener {
             options: options.clone(),
             cache: cache.clone(),
@@ -154,6 +157,7 @@ impl RocksEngine {
                 flushed_sequence: AtomicU64::new(0),
                 links: AtomicU64::new(0),
                 recompressions: AtomicU64::new(0),
+                encrypted_ssts: Mutex::default(),
                 closed: AtomicBool::new(false),
                 corruption: opener.corruption.clone(),
                 path: path.to_owned(),
@@ -169,6 +173,10 @@ impl RocksEngine {
         throttle::report_backlog(&engine.stats());
         engine.partition_if_large();
         Ok(engine)
+    }
+
+    pub(crate) fn encryption(&self) -> &encryption::Encryption {
+        &self.shared.opener.options.encryption
     }
 
     pub(crate) fn hurry_flushes(&self) -> crate::UrgentFlush {

@@ -10,6 +10,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use encryption::{DecryptError, Encryption};
 use rocksdb::{DB, ErrorKind};
 
 use super::lookup::Lookup;
@@ -42,7 +43,7 @@ impl Opener {
             db_options.set_paranoid_checks(is_strict);
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
             super::file_checksum::install(&mut db_options);
-            file_system::install(&mut db_options);
+            file_system::install(&mut db_options, &self.options.encryption);
             let cf_descriptors = options::cf_descriptors(&self.options, &self.cache, &self.gc, &lookup, &self.bounds)?;
             executor::with_low_priority(|| DB::open_cf_descriptors(&db_options, path, cf_descriptors))
         };
@@ -85,11 +86,23 @@ pub(super) fn instance_dir(dir: &Path, instance: u64) -> PathBuf {
 }
 
 /// Loads the GC horizons of the database in `dir`. Must run before the database is opened or created.
-pub(super) fn horizons(dir: &Path) -> Result<Horizons, EngineError> {
+pub(super) fn horizons(dir: &Path, encryption: &Encryption) -> Result<Horizons, EngineError> {
     fs::create_dir_all(dir).map_err(|error| io_error(dir, &error))?;
-    let file = fs::read(dir.join(HORIZONS_FILE)).ok();
-    let (is_new, dir) = (!dir.join("CURRENT").exists(), dir.to_owned());
-    let persist = move |bytes: &[u8]| replace_horizons(&dir, bytes).map_err(|error| io_error(&dir, &error));
+    let (path, is_new) = (dir.join(HORIZONS_FILE), !dir.join("CURRENT").exists());
+    let stored = fs::read(&path).ok();
+    let needs_encryption =
+        encryption.is_enabled() && stored.as_ref().is_some_and(|bytes| !encryption::has_header(bytes));
+    let file = match stored.map(|bytes| encryption.decrypt_file(bytes)).transpose() {
+        Err(error @ DecryptError::UnknownKey(_)) => return Err(io_error(&path, &error.into())),
+        file => file.ok().flatten(),
+    };
+    let (dir, encryption) = (dir.to_owned(), encryption.clone());
+    let persist = move |bytes: &[u8]| {
+        replace_horizons(&dir, &encryption.encrypt_file(bytes)).map_err(|error| io_error(&dir, &error))
+    };
+    if let Some(Err(error)) = file.as_deref().filter(|_| needs_encryption).map(&persist) {
+        tracing::warn!(%error, "failed to encrypt the GC horizons; their next change or the next start retries");
+    }
     Ok(Horizons::open(file.as_deref(), is_new, Box::new(persist)))
 }
 

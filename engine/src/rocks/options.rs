@@ -3,6 +3,7 @@
 use std::ffi::CStr;
 use std::sync::Arc;
 
+use encryption::Encryption;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use rocksdb::{
@@ -79,6 +80,8 @@ pub struct RocksOptions {
     pub partition_above_index_bytes: u64,
     /// The budget for the writes of flushes and compactions.
     pub disk_budget: Arc<DiskBudget>,
+    /// The node's data keys, which must be loaded before a database is opened. Default none.
+    pub encryption: Encryption,
 }
 
 /// A compression algorithm for SST blocks.
@@ -354,6 +357,7 @@ pub(super) fn external_sst_options(
         table_options.set_partition_filters(true);
     }
     let mut external = Options::default();
+    super::file_system::install(&mut external, &options.encryption);
     external.set_block_based_table_factory(&table_options);
     super::properties::install(&mut external, cf);
     external.set_compression_type(bottommost_compression(cf, options));

@@ -1,8 +1,10 @@
-//! Changes the compression of single SSTs, through `recompress.cc`.
+//! Rewrites single SSTs, through `recompress.cc`: with another compression, or to encrypt them.
 
 use std::ffi::{c_char, c_int, c_void};
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
+use encryption::FileReader;
 use librocksdb_sys::{rocksdb_column_family_handle_t, rocksdb_t};
 use mvcc::Cf;
 use rocksdb::{AsColumnFamilyRef as _, AsRawPtr as _};
@@ -47,7 +49,7 @@ unsafe extern "C" {
 
 /// The backend of [`Engine`](crate::Engine), which documents these methods.
 impl RocksEngine {
-    pub(crate) fn sst_usage(&self, cf: Cf) -> Vec<SstUsage> {
+    fn list_ssts(&self, cf: Cf) -> Vec<ListedSst> {
         unsafe extern "C" fn push(out: *mut c_void, sst: ListedSst) {
             // SAFETY: `out` is `listed`.
             unsafe { &mut *out.cast::<Vec<ListedSst>>() }.push(sst);
@@ -57,6 +59,11 @@ impl RocksEngine {
         unsafe {
             basalt_list_ssts(handle.db().as_raw_ptr(), handle.cf_handle(cf).inner(), (&raw mut listed).cast(), push)
         };
+        listed
+    }
+
+    pub(crate) fn sst_usage(&self, cf: Cf) -> Vec<SstUsage> {
+        let (handle, mut listed) = (self.handle(), self.list_ssts(cf));
         let keeps_zstd = self.shared.opener.options.bottommost_compression == Compression::Zstd;
         listed.retain(|sst| if sst.is_zstd { !keeps_zstd } else { sst.bytes >= FILE_BYTES_MIN });
         // In level 0, RocksDB counts new iterators instead of seeks.
@@ -68,14 +75,35 @@ impl RocksEngine {
         listed.into_iter().map(usage).collect()
     }
 
-    pub(crate) fn recompress(&self, sst: &SstUsage) -> Result<bool, EngineError> {
+    pub(crate) fn plain_ssts(&self) -> Vec<SstUsage> {
+        if !self.encryption().is_enabled() {
+            return Vec::new();
+        }
+        let mut known = self.shared.encrypted_ssts.lock().unwrap_or_else(PoisonError::into_inner);
+        let (before, mut plain) = (std::mem::take(&mut *known), Vec::new());
+        for cf in Cf::ALL {
+            for ListedSst { number, bytes, reads, level, is_zstd } in self.list_ssts(cf) {
+                let is_encrypted =
+                    || FileReader::open(&self.sst_path(number), self.encryption()).map(|file| file.is_encrypted());
+                // A file that cannot be opened is obsolete, or is left to the scrub.
+                match if before.contains(&number) { Ok(true) } else { is_encrypted() } {
+                    Ok(true) => drop(known.insert(number)),
+                    Ok(false) => plain.push(SstUsage { cf, number, level, bytes, reads, is_zstd }),
+                    Err(_) => {}
+                }
+            }
+        }
+        plain
+    }
+
+    pub(crate) fn rewrite_sst(&self, sst: &SstUsage, uses_zstd: bool) -> Result<bool, EngineError> {
         // As in `compact`, replacing or closing the instance cancels the work.
         let (handle, mut error) = (self.handle(), std::ptr::null_mut());
         self.shared.recompressions.fetch_add(1, Ordering::Relaxed);
         // SAFETY: the handle keeps the database open, and the error is freed once.
         let (is_rewritten, failure) = unsafe {
             let (db, cf) = (handle.db().as_raw_ptr(), handle.cf_handle(sst.cf).inner());
-            (basalt_rewrite_sst(db, cf, sst.number, sst.level, !sst.is_zstd, &mut error), take_error(error))
+            (basalt_rewrite_sst(db, cf, sst.number, sst.level, uses_zstd, &mut error), take_error(error))
         };
         self.shared.recompressions.fetch_sub(1, Ordering::Relaxed);
         let Some(message) = failure else { return Ok(is_rewritten) };

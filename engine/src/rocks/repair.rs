@@ -2,14 +2,13 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
+use encryption::FileReader;
 use mvcc::Cf;
 
-use super::external::scan_sst;
 use super::file_system::EIO;
 use super::{RocksEngine, engine_error, ffi, io_error, manifest, open};
 use crate::sst::file_number;
@@ -53,14 +52,15 @@ impl RocksEngine {
 
     pub(crate) fn scrub(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
         let Some(expected) = file.checksum else { return self.scrub_by_scan(file, cursor, bytes) };
-        let path = self.shared.path.join(format!("{:06}.sst", file.number));
         let mut buffer = vec![0; bytes.min(file.bytes - cursor.bytes) as usize];
-        let opened = match fs::File::open(path) {
+        let opened = match FileReader::open(&self.sst_path(file.number), self.encryption()) {
             Ok(opened) => opened,
             Err(error) => {
                 // A missing file is reported as corrupt. Usually a compaction has just replaced it, which is harmless:
                 // the shard's repair ignores reports of files that are not live.
-                if error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(EIO) {
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData)
+                    || error.raw_os_error() == Some(EIO)
+                {
                     self.shared.corruption.report(file.number);
                 } else {
                     tracing::warn!(file = file.number, %error, "the scrub cannot open an SST and skips it in this pass");
@@ -102,12 +102,17 @@ impl RocksEngine {
         // directory `instance-N` breaks that path, so the old instance cannot replace the edited manifest when it
         // closes. No data is deleted here.
         fs::remove_dir(open::instance_dir(&shared.path, instance))
-            .and_then(|()| manifest::remove_files(&shared.path, &files))
+            .and_then(|()| manifest::remove_files(&shared.path, &files, self.encryption()))
             .map_err(|error| fatal(io_error(&shared.path, &error)))?;
         let new = shared.opener.open(&shared.path, instance + 1).map_err(fatal)?;
         *shared.handle.write().unwrap_or_else(PoisonError::into_inner) = new;
         Ok(())
     }
+
+    pub(super) fn sst_path(&self, number: u64) -> PathBuf {
+        self.shared.path.join(format!("{number:06}.sst"))
+    }
+
     /// Scans the key range of an SST that has no file checksum. The read path reports any corrupt block.
     fn scrub_by_scan(&self, file: &SstFile, cursor: &mut ScrubCursor, bytes: u64) -> bool {
         let lower = cursor.key.take().unwrap_or_else(|| file.first.clone());
@@ -129,7 +134,7 @@ impl RocksEngine {
     /// file overlaps a corrupt SST: an ingest reads the SSTs that it overlaps, and a write does not.
     pub(super) fn ingest_by_write(&self, cf: Cf, file: &Path) -> Result<(), EngineError> {
         let mut batch = EncodedBatch::new();
-        scan_sst::<EngineError>(file, &mut |key, value| {
+        self.scan_external_sst::<EngineError>(file, &mut |key, value| {
             batch.put(cf, key, value);
             if batch.data_bytes() >= COPY_BATCH_BYTES {
                 self.write(std::mem::take(&mut batch), WriteMode::Blocking)?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
+use encryption::{HEADER_BYTES, Keystream};
 use executor::BufferedFile;
 
 /// The number of further SSTs that may keep a descriptor.
@@ -25,6 +26,8 @@ pub(super) struct SstHandle {
     path: PathBuf,
     kept: OnceLock<Arc<BufferedFile>>,
     free: &'static AtomicU64,
+    /// Set if the file is encrypted.
+    pub(super) keystream: Option<Keystream>,
     /// How many more blocks that are too large for a core may be refused without ending the read.
     pub(super) refusals: AtomicU32,
     /// Such a block has ended a read, and the pool has read none since.
@@ -39,9 +42,20 @@ impl SstHandle {
             path: path.canonicalize()?,
             kept: OnceLock::new(),
             free,
+            keystream: None,
             awaits_load: AtomicBool::new(false),
             refusals: AtomicU32::new(0),
         })
+    }
+
+    /// Returns where the byte that RocksDB sees at `offset` lies in the file.
+    pub(super) fn stored_offset(&self, offset: u64) -> u64 {
+        offset.saturating_add(if self.keystream.is_some() { HEADER_BYTES } else { 0 })
+    }
+
+    /// Turns the stored bytes into those that RocksDB sees at `offset`.
+    pub(super) fn decrypt(&self, offset: u64, bytes: &mut [u8]) {
+        self.keystream.iter().for_each(|keystream| keystream.apply(offset, bytes));
     }
 
     /// Returns the file if it is open.

@@ -1,13 +1,12 @@
 //! Reads an SST outside any database, through `sst_reader.cc`. The file may come from another program.
 
 use std::ffi::{CStr, CString, c_char, c_void};
-use std::fs::File;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::ptr::{self, NonNull};
 
 use base::codec::decode_varint;
+use encryption::{Encryption, FileReader};
 use librocksdb_sys::rocksdb_options_t;
 use rocksdb::{AsRawPtr as _, BlockBasedOptions, Options};
 
@@ -63,16 +62,23 @@ unsafe impl Send for SstReader {}
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
 impl SstReader {
-    /// Opens the file at `path`, for the entries from the key `start` on.
+    /// Opens the plain file at `path`, for the entries from the key `start` on.
     ///
     /// # Errors
     /// [`EngineError::Corruption`] if the file is not an SST of puts.
     pub fn open(path: &Path, start: &[u8]) -> Result<SstReader, EngineError> {
-        check_footer(path)?;
+        SstReader::open_with(path, start, &Encryption::default())
+    }
+
+    pub(super) fn open_with(path: &Path, start: &[u8], encryption: &Encryption) -> Result<SstReader, EngineError> {
+        check_footer(path, encryption)?;
         let path = CString::new(path.as_os_str().as_bytes()).map_err(|error| io_error(path, &error.into()))?;
         let (mut options, mut table_options) = (Options::default(), BlockBasedOptions::default());
         table_options.disable_cache();
         options.set_block_based_table_factory(&table_options);
+        if encryption.has_keys() {
+            super::file_system::install(&mut options, encryption);
+        }
         // SAFETY: both arguments are valid during the call, and the reader copies them.
         let reader = unsafe { basalt_reader_open(options.as_raw_ptr(), path.as_ptr()) };
         let mut reader = SstReader { reader, start: Some(start.to_vec()) };
@@ -121,10 +127,10 @@ impl Drop for SstReader {
 }
 
 /// Older footers have no checksum, and RocksDB allocates the sizes that they state before it reads the blocks.
-fn check_footer(path: &Path) -> Result<(), EngineError> {
+fn check_footer(path: &Path, encryption: &Encryption) -> Result<(), EngineError> {
     let read = || {
-        let (file, mut footer) = (File::open(path)?, [0; FOOTER_BYTES]);
-        let Some(offset) = file.metadata()?.len().checked_sub(FOOTER_BYTES as u64) else { return Ok(false) };
+        let (file, mut footer) = (FileReader::open(path, encryption)?, [0; FOOTER_BYTES]);
+        let Some(offset) = file.size()?.checked_sub(FOOTER_BYTES as u64) else { return Ok(false) };
         file.read_exact_at(&mut footer, offset).map(|()| is_valid_footer(&footer, offset))
     };
     match read().map_err(|error| io_error(path, &error))? {

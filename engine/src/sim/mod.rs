@@ -316,7 +316,14 @@ impl SimEngine {
         Vec::from_iter((bytes > 0).then_some(crate::SstUsage { cf, number, level: 0, bytes, reads: 0, is_zstd: false }))
     }
 
-    pub(crate) fn recompress(&self, sst: &crate::SstUsage) -> Result<bool, EngineError> {
+    /// Simulated SSTs have no bytes to encrypt. Each CF counts as plain text from the open until its first rewrite.
+    pub(crate) fn plain_ssts(&self) -> Vec<crate::SstUsage> {
+        let rewritten = self.shared.lock().rewritten_cfs;
+        Cf::ALL.into_iter().filter(|cf| !rewritten[cf.index()]).flat_map(|cf| self.sst_usage(cf)).collect()
+    }
+
+    pub(crate) fn rewrite_sst(&self, sst: &crate::SstUsage, _uses_zstd: bool) -> Result<bool, EngineError> {
+        self.shared.lock().rewritten_cfs[sst.cf.index()] = true;
         self.compact(sst.cf, b"", b"").map(|()| true)
     }
 

@@ -92,6 +92,8 @@ pub(super) struct Store {
     pub(super) memtable_bytes: u64,
     pub(super) background_errors: u64,
     pub(super) l0_depth: u64,
+    /// By CF: whether its SST was rewritten since the open.
+    pub(super) rewritten_cfs: [bool; 4],
     /// The corrupt blocks of the disk.
     pub(super) corrupt: Vec<CorruptFile>,
     /// Receives the corruptions that reads find.
@@ -123,6 +125,7 @@ impl Store {
             memtable_bytes: 0,
             background_errors: 0,
             l0_depth: 0,
+            rewritten_cfs: [false; 4],
             corrupt: durable.corrupt.clone(),
             corruption: Arc::default(),
             ttl: None,

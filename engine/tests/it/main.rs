@@ -1,6 +1,7 @@
 //! The integration tests of `engine`, in one binary so that they are compiled and linked once.
 
 mod differential;
+mod encrypted;
 mod filters;
 mod link;
 mod lock_index;

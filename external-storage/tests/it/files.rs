@@ -80,7 +80,10 @@ fn transfers_round_trip_with_every_cipher() {
             let expected = Expected { size, crc32, sha256: Some(uploaded.sha256) };
             let target = dir.join(method.as_str_name());
             let decryption = cipher.as_ref().map(|cipher| (cipher, &uploaded.iv[..]));
-            storage.download("file", &target, expected, decryption, None).await.expect("a download");
+            storage
+                .download("file", (&target, &Default::default()), expected, decryption, None)
+                .await
+                .expect("a download");
             cipher.iter().for_each(|cipher| cipher.apply(&uploaded.iv, &mut stored).expect("a valid IV"));
             assert!(stored == data && fs::read(target).expect("the copy") == data, "{method:?}");
         }
@@ -99,7 +102,9 @@ fn a_file_that_differs_is_named_and_leaves_no_copy() {
         ];
         for (name, expected, text) in cases {
             let verified = storage.verify(name, expected.clone(), None).await;
-            for result in [verified, storage.download(name, &dir.join("copy"), expected, None, None).await] {
+            for result in
+                [verified, storage.download(name, (&dir.join("copy"), &Default::default()), expected, None, None).await]
+            {
                 let error = result.expect_err(text).to_string();
                 assert!(error.contains(text) && error.contains(&format!("root/{name}")), "{error}");
             }

@@ -85,7 +85,10 @@ fn a_server_that_stops_midway_fails_the_download() {
         // The first response is cut, and the request to resume it is refused.
         mock.state().cut_after = Some(1000);
         mock.state().failure = Some(("range: ", 400));
-        let error = storage.download("file", &target, Expected::default(), None, None).await.expect_err("a failure");
+        let error = storage
+            .download("file", (&target, &Default::default()), Expected::default(), None, None)
+            .await
+            .expect_err("a failure");
         assert!(error.to_string().starts_with("cannot read s3://bucket/prefix/file: "), "{error}");
         assert_eq!((error.kind(), target.exists()), (ErrorKind::Unavailable, false));
     });

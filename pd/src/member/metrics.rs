@@ -59,6 +59,13 @@ base::metrics! {
 }
 
 base::metrics! {
+    const ENCRYPTION("pd_encryption_", []) = |keys: encryption::Encryption| {
+        Gauge info["method"] "Always 1. The label is the method for new data."
+            = Samples::labelled([([keys.method()], 1)]);
+    }
+}
+
+base::metrics! {
     const PROCESS("pd_", []) = |_: ()| {
         Gauge memory_resident_bytes "Resident memory of the process." = executor::resident_bytes();
     }
@@ -128,7 +135,7 @@ fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
 
 /// Returns the declarations of the metrics that every member exports, and of those that only the leader exports.
 pub fn metric_families() -> [Vec<Family>; 2] {
-    let member = [PdMetrics::TABLE.describe(), RAFT.describe(), AUTHORIZATION.describe()];
+    let member = [PdMetrics::TABLE.describe(), RAFT.describe(), AUTHORIZATION.describe(), ENCRYPTION.describe()];
     let process = [EXECUTOR.describe(), NET.describe(), RELOADS.describe(), PROCESS.describe()];
     let leader = [LEADER.describe(), REQUESTS.describe(), REGIONS.describe(), STORE.describe()];
     [[member.concat(), process.concat()].concat(), leader.concat()]
@@ -143,6 +150,7 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(RELOADS.read(&reloads, &[]));
     families.extend(member.config.server.authorizer.iter().flat_map(|authorizer| AUTHORIZATION.read(authorizer, &[])));
     families.extend(PROCESS.read(&(), &[]));
+    families.extend(ENCRYPTION.read(&member.config.journal.encryption, &[]));
     families.extend(member.serving_term().iter().flat_map(|term| read_leader(&term.leader_state)));
     families.extend(member.serving_term().iter().flat_map(|term| REQUESTS.read(&term.requests, &[])));
     net::encode_metrics(&families)

@@ -17,7 +17,8 @@
 //! A file's first record has no payload. Any other record without a payload is a seal: it is written when the journal
 //! goes idle and marks all earlier records as acknowledged.
 //!
-//! Version 1 differs only in the meaning of the payloads. It is read but never written.
+//! Version 1 differs only in the meaning of the payloads. It is read but never written. Version 3 is
+//! version 2 with encrypted payloads. The CRC covers the stored bytes, so a missing key never looks like a torn record.
 
 use bytes::{Buf, Bytes};
 
@@ -26,8 +27,10 @@ pub(super) const BLOCK: usize = 4096;
 /// The header size in bytes.
 pub(super) const HEADER: usize = 64;
 const MAGIC: &[u8; 4] = b"BPDJ";
-/// The version that is written.
-pub(super) const VERSION: u16 = 2;
+/// The version that is written in plain text.
+pub(super) const PLAIN_VERSION: u16 = 2;
+/// The version with encrypted payloads, and the newest that can be read.
+pub(super) const ENCRYPTED_VERSION: u16 = 3;
 /// The oldest version that can be read.
 pub(super) const FIRST_VERSION: u16 = 1;
 const CRC_OFFSET: usize = 48;
@@ -55,9 +58,9 @@ pub(super) fn record_len(len: usize) -> usize {
 }
 
 /// Encodes a record at the start of `out`, which must be zeroed and at least [`record_len`] long. Returns its CRC.
-pub(super) fn encode(header: Header, payload: &[u8], out: &mut [u8]) -> u32 {
+pub(super) fn encode(version: u16, header: Header, payload: &[u8], out: &mut [u8]) -> u32 {
     out[..4].copy_from_slice(MAGIC);
-    out[4..6].copy_from_slice(&VERSION.to_le_bytes());
+    out[4..6].copy_from_slice(&version.to_le_bytes());
     out[8..16].copy_from_slice(&header.journal.to_le_bytes());
     out[16..24].copy_from_slice(&header.incarnation.to_le_bytes());
     out[24..32].copy_from_slice(&header.sequence.to_le_bytes());
@@ -76,7 +79,7 @@ pub(super) fn decode(block: &[u8]) -> Option<Record> {
     let head = block.get(..HEADER)?;
     let mut fields = head.strip_prefix(MAGIC)?;
     let version = fields.get_u16_le();
-    if !(FIRST_VERSION..=VERSION).contains(&version) || fields.get_u16_le() != 0 {
+    if !(FIRST_VERSION..=ENCRYPTED_VERSION).contains(&version) || fields.get_u16_le() != 0 {
         return None;
     }
     let (journal, incarnation) = (fields.get_u64_le(), fields.get_u64_le());
@@ -95,7 +98,7 @@ pub(super) fn decode(block: &[u8]) -> Option<Record> {
 /// Returns whether `block` starts with a journal record of an unknown version.
 pub(super) fn has_unknown_version(block: &[u8]) -> bool {
     let version = block.strip_prefix(MAGIC).and_then(|mut fields| fields.try_get_u16_le().ok());
-    version.is_some_and(|version| !(FIRST_VERSION..=VERSION).contains(&version))
+    version.is_some_and(|version| !(FIRST_VERSION..=ENCRYPTED_VERSION).contains(&version))
 }
 
 fn record_crc(head: &[u8], payload: &[u8]) -> u32 {
@@ -114,10 +117,10 @@ const IMAGE_HEADER: usize = 40;
 ///  0 magic "BPDIMG" 0 2     8 sequence:u64     16 journal:u64     24 length:u64
 /// 32 crc:u32 of the header (this field as zero) and the payload      36 zero:u32      40 payload
 /// ```
-pub(super) fn encode_image(sequence: u64, journal: u64, payload: &[u8]) -> Vec<u8> {
+pub(super) fn encode_image(version: u16, sequence: u64, journal: u64, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(IMAGE_HEADER + payload.len());
     out.extend_from_slice(IMAGE_MAGIC);
-    out.push(VERSION as u8);
+    out.push(version as u8);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(&journal.to_le_bytes());
     out.extend_from_slice(&(payload.len() as u64).to_le_bytes());
@@ -133,7 +136,7 @@ pub(super) fn decode_image(image: Bytes) -> Option<(u16, u64, u64, Bytes)> {
     let head = image.get(..IMAGE_HEADER)?;
     let mut fields = head.strip_prefix(IMAGE_MAGIC)?;
     let version = u16::from(fields.get_u8());
-    if !(FIRST_VERSION..=VERSION).contains(&version) {
+    if !(FIRST_VERSION..=ENCRYPTED_VERSION).contains(&version) {
         return None;
     }
     let (sequence, journal, len) = (fields.get_u64_le(), fields.get_u64_le(), fields.get_u64_le());

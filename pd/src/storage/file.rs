@@ -13,6 +13,7 @@
 use super::JournalError;
 use super::block::{self, BLOCK, Header, Record};
 use bytes::Bytes;
+use encryption::{Encryption, TRAILER_BYTES};
 use executor::{AlignedBuf, Class, LogFile, LogSync, Task};
 use pd_core::state::Image;
 use proto::rpc::LocalFuture;
@@ -35,6 +36,8 @@ pub struct JournalConfig {
     /// How writes are made durable.
     #[default(LogSync::Fdatasync)]
     pub sync: LogSync,
+    /// The member's data keys, which [`FileJournal::open`] loads.
+    pub encryption: Encryption,
 }
 
 /// The contents of a journal, as read when it was opened.
@@ -55,6 +58,14 @@ pub struct Recovered {
 /// Calls must not overlap. After an error the outcome of the last call is unknown, and no further write is allowed.
 pub struct FileJournal {
     inner: Rc<Inner>,
+    /// Rotates the data key while the journal is open.
+    key_rotation: Option<Task<()>>,
+}
+
+impl Drop for FileJournal {
+    fn drop(&mut self) {
+        self.key_rotation.take().into_iter().for_each(Task::cancel);
+    }
 }
 
 struct Inner {
@@ -78,13 +89,16 @@ struct Inner {
 }
 
 impl FileJournal {
-    /// Reads the journal in `dir`, which may be empty. Writes nothing before the first [`FileJournal::replace`].
+    /// Reads the journal in `dir`, which may be empty. Writes only data keys before the first
+    /// [`FileJournal::replace`], which leaves no file of an earlier encryption method.
     ///
     /// # Errors
-    /// [`JournalError`] when files cannot be read or acknowledged records are missing.
+    /// [`JournalError`] when files cannot be read or decrypted, or acknowledged records are missing.
     pub async fn open(dir: &Path, config: JournalConfig) -> Result<(FileJournal, Recovered), JournalError> {
         executor::fs::create_dir_all(dir).await.map_err(io("create", dir))?;
         let names = executor::fs::read_dir(dir).await.map_err(io("list", dir))?;
+        let encryption = &config.encryption;
+        encryption.load(dir).await?;
         let image_path = dir.join(IMAGE);
         let mut recovered = Recovered::default();
         let (mut sequence, mut first) = (0, 0);
@@ -96,7 +110,8 @@ impl FileJournal {
                 let reason = "its header has a number out of range";
                 return Err(JournalError::Unsupported { path: image_path, reason });
             }
-            (sequence, first, recovered.image) = (upto, journal, Some(payload));
+            (sequence, first, recovered.image) =
+                (upto, journal, Some(decrypt(&image_path, version, payload, encryption)?));
             recovered.is_first_version = version == block::FIRST_VERSION;
         }
         let mut numbers: Vec<u64> = names.iter().filter_map(|name| number_of(name)).collect();
@@ -111,7 +126,7 @@ impl FileJournal {
             let path = dir.join(name_of(*number));
             // Read as a plain file, not as a `LogFile`: an interrupted creation may have left it with any length.
             let bytes = executor::fs::read(&path).await.map_err(io("read", &path))?;
-            let scanned = scan(&path, *number, &bytes, sequence)?;
+            let scanned = scan(&path, *number, &bytes, sequence, encryption)?;
             sequence = scanned.sequence;
             // Files of both versions coexist if an upgrade was interrupted. Only those of version 1 have payloads then.
             recovered.is_first_version |= scanned.is_first_version && !scanned.records.is_empty();
@@ -120,6 +135,10 @@ impl FileJournal {
                 recovered.torn_tail = Some((path, offset));
             }
         }
+        encryption.activate(dir).await?;
+        let rotate =
+            || executor::spawn_local(Class::Background, encryption.clone().rotate_periodically(dir.to_owned()));
+        let key_rotation = encryption.is_enabled().then(rotate);
         let inner = Inner {
             dir: dir.to_owned(),
             config,
@@ -133,7 +152,7 @@ impl FileJournal {
             last_image: Cell::default(),
             checkpoint: RefCell::default(),
         };
-        Ok((FileJournal { inner: Rc::new(inner) }, recovered))
+        Ok((FileJournal { inner: Rc::new(inner), key_rotation }, recovered))
     }
 
     /// Appends `record` and makes it durable. Then starts a checkpoint if there is an `image`, which must include it.
@@ -215,8 +234,17 @@ impl FileJournal {
 }
 
 impl Inner {
+    fn version(&self) -> u16 {
+        if self.config.encryption.is_enabled() { block::ENCRYPTED_VERSION } else { block::PLAIN_VERSION }
+    }
+
+    /// Returns the padded size of a record with `len` bytes of plain text.
+    fn record_len(&self, len: usize) -> usize {
+        block::record_len(len + if self.version() == block::ENCRYPTED_VERSION { TRAILER_BYTES } else { 0 })
+    }
+
     fn fits_in_a_file(&self, len: usize) -> bool {
-        self.file.borrow().is_some() && (BLOCK + block::record_len(len)) as u64 <= self.config.file_bytes
+        self.file.borrow().is_some() && (BLOCK + self.record_len(len)) as u64 <= self.config.file_bytes
     }
 
     fn start_checkpoint(self: &Rc<Self>, image: Image) {
@@ -236,13 +264,15 @@ impl Inner {
     }
 
     fn has_space(&self, len: usize) -> bool {
-        self.file.borrow().is_some() && self.end.get() + block::record_len(len) as u64 <= self.config.file_bytes
+        self.file.borrow().is_some() && self.end.get() + self.record_len(len) as u64 <= self.config.file_bytes
     }
 
     /// Writes one record and makes it durable.
     async fn write(&self, payload: &[u8]) -> Result<(), JournalError> {
         let path = self.dir.join(name_of(self.number.get()));
         let file = self.file.borrow().clone().expect("the caller checked for space");
+        let mut payload = payload.to_vec();
+        self.config.encryption.encrypt_record(&mut payload);
         let mut buf = AlignedBuf::zeroed(block::record_len(payload.len()));
         let len = buf.len() as u64;
         let header = Header {
@@ -252,7 +282,7 @@ impl Inner {
             durable: self.sequence.get(),
             previous: self.crc.get(),
         };
-        let crc = block::encode(header, payload, buf.as_mut_slice());
+        let crc = block::encode(self.version(), header, &payload, buf.as_mut_slice());
         file.write_durable(self.end.get(), buf).await.map_err(io("write and sync", &path))?;
         self.end.set(self.end.get() + len);
         self.sequence.set(header.sequence);
@@ -283,8 +313,13 @@ impl Inner {
     /// Stores an image of the records up to `sequence`, and deletes the files before `number`.
     async fn write_image(&self, sequence: u64, number: u64, image: Image) -> Result<(), JournalError> {
         let image_path = self.dir.join(IMAGE);
-        let bytes =
-            executor::blocking(Class::Background, move || block::encode_image(sequence, number, &image.encode())).await;
+        let (version, encryption) = (self.version(), self.config.encryption.clone());
+        let encode = move || {
+            let mut payload = Vec::from(image.encode());
+            encryption.encrypt_record(&mut payload);
+            block::encode_image(version, sequence, number, &payload)
+        };
+        let bytes = executor::blocking(Class::Background, encode).await;
         let len = bytes.len() as u64;
         executor::fs::write_atomic_owned(&image_path, bytes).await.map_err(io("write", &image_path))?;
         self.last_image.set((number, len));
@@ -300,6 +335,18 @@ impl Inner {
 /// Returns a function that adds the failed action and its path to an I/O error.
 fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> JournalError {
     move |source| JournalError::Io { action, path: path.to_owned(), source }
+}
+
+/// Returns the plain text of a payload of this `version`.
+fn decrypt(path: &Path, version: u16, payload: Bytes, encryption: &Encryption) -> Result<Bytes, JournalError> {
+    if version != block::ENCRYPTED_VERSION {
+        return Ok(payload);
+    }
+    let mut payload = Vec::from(payload);
+    encryption
+        .decrypt_record(&mut payload)
+        .map_err(|error| JournalError::Undecryptable { path: path.to_owned(), error })?;
+    Ok(payload.into())
 }
 
 fn name_of(number: u64) -> String {
@@ -320,7 +367,13 @@ struct FileScan {
 }
 
 /// Reads a file's records that come after `sequence`.
-fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<FileScan, JournalError> {
+fn scan(
+    path: &Path,
+    number: u64,
+    bytes: &[u8],
+    sequence: u64,
+    encryption: &Encryption,
+) -> Result<FileScan, JournalError> {
     let mut scanned = FileScan { records: Vec::new(), sequence, torn: None, is_first_version: false };
     let corrupt =
         |offset: usize, reason| JournalError::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
@@ -338,7 +391,8 @@ fn scan(path: &Path, number: u64, bytes: &[u8], sequence: u64) -> Result<FileSca
                 }
                 if record.header.sequence == scanned.sequence + 1 {
                     scanned.sequence += 1;
-                    scanned.records.extend(Some(record.payload.clone()).filter(|payload| !payload.is_empty()));
+                    let payload = decrypt(path, record.version, record.payload.clone(), encryption)?;
+                    scanned.records.extend(Some(payload).filter(|payload| !payload.is_empty()));
                 }
                 scanned.is_first_version |= record.version == block::FIRST_VERSION;
                 (previous, incarnation) = (record.crc, Some(record.header.incarnation));
@@ -380,7 +434,7 @@ mod tests {
             let mut block = vec![0; block::record_len(payload.len())];
             let sequence = from + at as u64 + 1;
             let header = Header { journal: 7, incarnation: 99, sequence, durable: sequence - 1, previous };
-            previous = block::encode(header, payload, &mut block);
+            previous = block::encode(2, header, payload, &mut block);
             bytes.extend(block);
         }
         bytes.resize(bytes.len() + 4 * BLOCK, 0);
@@ -388,7 +442,7 @@ mod tests {
     }
 
     fn read(bytes: &[u8]) -> Result<FileScan, JournalError> {
-        scan(Path::new("journal"), 7, bytes, 10)
+        scan(Path::new("journal"), 7, bytes, 10, &Encryption::default())
     }
 
     #[test]
@@ -440,8 +494,8 @@ mod tests {
     #[test]
     fn numbers_that_would_overflow_are_refused() {
         for (name, bytes) in [
-            (IMAGE.to_owned(), block::encode_image(u64::MAX, 1, b"")),
-            (IMAGE.to_owned(), block::encode_image(1, u64::MAX, b"")),
+            (IMAGE.to_owned(), block::encode_image(2, u64::MAX, 1, b"")),
+            (IMAGE.to_owned(), block::encode_image(2, 1, u64::MAX, b"")),
             (name_of(u64::MAX), Vec::new()),
         ] {
             let sim = Sim::new(0, SimConfig::default());
@@ -460,7 +514,7 @@ mod tests {
 
     #[test]
     fn an_image_with_a_flipped_bit_is_refused() {
-        let image = block::encode_image(5, 6, b"payload");
+        let image = block::encode_image(2, 5, 6, b"payload");
         assert_eq!(block::decode_image(Bytes::from(image.clone())), Some((2, 5, 6, Bytes::from_static(b"payload"))));
         for at in 0..image.len() {
             let mut flipped = image.clone();

@@ -19,6 +19,10 @@ pub enum JournalError {
     Corrupt { path: PathBuf, offset: u64, reason: &'static str },
     #[error("{path} is not a journal of this version: {reason}")]
     Unsupported { path: PathBuf, reason: &'static str },
+    #[error(transparent)]
+    Keys(#[from] encryption::KeyError),
+    #[error("failed to decrypt {path}: {error}")]
+    Undecryptable { path: PathBuf, error: encryption::DecryptError },
     #[error("a record of {len} bytes is larger than the journal")]
     TooLarge { len: usize },
 }

@@ -2,6 +2,7 @@
 
 mod corruption;
 mod crash;
+mod encrypted;
 mod files;
 mod malformed;
 mod model;

@@ -7,7 +7,7 @@ use crate::support::disk::Survival;
 use crate::support::driver::{Coverage, Driver, small_config};
 
 /// Runs one random step. Returns false if power was lost.
-fn step(driver: &mut Driver) -> bool {
+pub(crate) fn step(driver: &mut Driver) -> bool {
     match driver.prng.below(20) {
         0..13 => {
             let record = driver.random_record();

@@ -17,7 +17,7 @@ use shard::{CoreHost, DestroyedRange as Range, NodeResources};
 
 use crate::{Node, state_file};
 
-const FILE: &str = "destroyed-ranges.json";
+pub(crate) const FILE: &str = "destroyed-ranges.json";
 const RETENTION_S: u64 = 7 * 86_400;
 /// A request that is repeated within this time is not recorded again. Every core reports each request.
 const REPEAT_S: u64 = 3600;
@@ -113,7 +113,9 @@ fn is_recent(range: &Range, now_s: u64) -> bool {
 
 /// Reads the stored ranges. Call it before any shard can send a snapshot.
 pub(crate) async fn load(node: &Node, resources: &NodeResources) {
-    let ranges: Vec<Range> = state_file::load(&node.config.data_dir.join(FILE)).await.unwrap_or_default();
+    let ranges: Vec<Range> = state_file::load_encrypted(&node.config.data_dir.join(FILE), node.config.encryption())
+        .await
+        .unwrap_or_default();
     resources.destroyed_ranges.publish(&ranges);
     *node.destroyed_ranges.0.lock().await = Ranges { ranges, is_saved: true };
 }
@@ -132,7 +134,9 @@ async fn with_ranges<T: Send + 'static>(
         let result = work(&mut current);
         if !current.is_saved {
             host.node.resources.destroyed_ranges.publish(&current.ranges);
-            current.is_saved = state_file::save(&node.config.data_dir.join(FILE), &current.ranges).await;
+            current.is_saved =
+                state_file::save_encrypted(&node.config.data_dir.join(FILE), &current.ranges, node.config.encryption())
+                    .await;
         }
         result
     };

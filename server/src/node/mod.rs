@@ -38,6 +38,10 @@ pub trait EngineSource: Send + Sync + 'static {
     fn disk_budget(&self) -> Arc<DiskBudget> {
         Arc::default()
     }
+    /// Sums the files in `data_dir` that [have user data](crate::has_user_data) by their keys. Runs on the blocking pool.
+    fn encryption_usage(&self, _data_dir: &Path) -> std::io::Result<encryption::Usage> {
+        Ok(encryption::Usage::new())
+    }
     /// Called before the directory of `shard` is deleted, for engines that keep their data elsewhere.
     fn on_removal(&self, _shard: ShardId) {}
     /// Receives the wall-clock time periodically, for TTL expiry.
@@ -115,6 +119,8 @@ pub struct Node {
     /// The rate limit for the reads of background comparisons.
     pub(crate) compare_io: base::TokenBucket,
     pub(crate) destroyed_ranges: DestroyedRangesFile,
+    /// The last result of [`EngineSource::encryption_usage`].
+    pub(crate) encryption_usage: Mutex<Option<encryption::Usage>>,
 }
 
 impl Node {
@@ -141,6 +147,7 @@ impl Node {
             log_checkpoints: LogCheckpoints::default(),
             compare_io: config.shard.compare.bucket(),
             destroyed_ranges: DestroyedRangesFile::default(),
+            encryption_usage: Mutex::default(),
             config,
             source,
             io,

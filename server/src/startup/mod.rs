@@ -65,6 +65,7 @@ async fn serve(
     executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
     // Two processes sharing a data directory would be two stores with the same id.
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
+    crate::encryption::load_keys(data_dir, node.config.encryption()).await?;
     crate::drain::resume_removal(node).await?;
     let starting = start(node, &coordinator, from_cores);
     let (mut ident, start) = futures_util::select_biased! {
@@ -124,6 +125,7 @@ async fn serve(
         spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
         spawn_background(crate::log_backup::run(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::notices::post(node.clone(), coordinator.clone())),
+        spawn_background(crate::encryption::run(node.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),
         spawn_background(crate::node::destroyed::keep_saved(node.clone(), host.clone())),
         spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
@@ -176,6 +178,7 @@ async fn start_shards(
     from_cores: &mut MailboxReceiver<FromCore>,
     pd: PdClient,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
+    node.config.encryption().activate(&node.config.data_dir).await?;
     let (ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
     if ident.is_upgraded() {
         coordinator.addresses.exclude_old_releases();

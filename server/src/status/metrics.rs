@@ -14,6 +14,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::balance::BALANCER_METRICS;
 use crate::coordinator::metrics::{CompareMetrics, DISK_METRICS, LogBackupMetrics};
 use crate::coordinator::pd_stream::PdStreamMetrics;
+use crate::encryption::ENCRYPTION_METRICS;
 use crate::{MemoryBudget, NodeIdent};
 
 base::metrics! {
@@ -106,7 +107,13 @@ pub fn metric_families() -> Vec<Family> {
         CompareMetrics::TABLE.describe(),
         LogBackupMetrics::TABLE.describe(),
     ];
-    let process = [THREAD.describe(), MEMORY.describe(), PROCESS.describe(), TLS_RELOAD_METRICS.describe()];
+    let process = [
+        THREAD.describe(),
+        MEMORY.describe(),
+        PROCESS.describe(),
+        ENCRYPTION_METRICS.describe(),
+        TLS_RELOAD_METRICS.describe(),
+    ];
     [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe(), CPU_QUOTA.describe()]
         .concat()
 }
@@ -161,6 +168,7 @@ impl Status {
         }
         families.extend(MEMORY.read(&self.node.config.memory_budget, &[]));
         families.extend(PROCESS.read(&(), &[]));
+        families.extend(ENCRYPTION_METRICS.read(&crate::encryption::report(&self.node, &self.host), &[]));
         families.extend(IDENTITY.read(&self.ident, &[]));
         families.extend(CPU_QUOTA.read(&(self.host.node.mailboxes.len() as u64), &[]));
         net::encode_metrics(&families)

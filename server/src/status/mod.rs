@@ -38,6 +38,8 @@ pub struct StatusReport {
     /// The fault that `--inject-fault` injects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub injected_fault: Option<&'static str>,
+    /// The state of encryption at rest.
+    pub encryption: crate::EncryptionReport,
     /// The shards, in order of id.
     pub shards: Vec<ShardDescription>,
 }
@@ -138,6 +140,7 @@ impl Status {
             io: format!("{:?}: {}", self.node.io.kind, self.node.io.reason),
             engine_type: "raft-kv".into(),
             injected_fault: LogFault::injected(),
+            encryption: crate::encryption::report(&self.node, &self.host),
             shards,
         }
     }

@@ -1,6 +1,6 @@
 //! `Download`: stages the part of a backup file that belongs to a region.
 //!
-//! The file is fetched and decrypted into the staging directory, and then rewritten like an uploaded one. A repeated
+//! The file is fetched into the staging directory, under the node's data key instead of the backup's, and then rewritten like an uploaded one. A repeated
 //! call stages another copy of the same pairs. The region's epoch is checked only by the ingest, because BR answers a
 //! failed download by repeating it for half a minute, and a failed ingest by looking the region up again.
 
@@ -71,7 +71,10 @@ pub(super) async fn with_file<T>(
         };
         stager.run_with(write).await?
     } else {
-        storage.download(name, &path, expected(meta), decryption, limiter).await.map_err(refusal)?;
+        storage
+            .download(name, (&path, &entries.engine.encryption()), expected(meta), decryption, limiter)
+            .await
+            .map_err(refusal)?;
         (stager, entries)
     };
 

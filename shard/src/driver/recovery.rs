@@ -14,6 +14,7 @@ use crate::driver::replay::{Loaded, OpenError, RecoveringPeer, Replay, load_shar
 use crate::gc::worker::GcWorker;
 use crate::lifecycle::record::removal_record;
 use crate::maintenance::compaction::Maintenance;
+use crate::maintenance::encryption::encrypt_plain_ssts;
 use crate::maintenance::engine_monitor::watch_engine;
 use crate::maintenance::gaps::erase_gaps;
 use crate::maintenance::recompression::run_recompression;
@@ -81,6 +82,9 @@ impl Opened {
                 retry_on_no_space(move || engine.flush()).await.map_err(engine_failed)?;
             }
             let regions: Vec<RegionId> = shard.region_ids();
+            if log.encryption().is_enabled() {
+                executor::spawn_local(executor::Class::Background, encrypt_plain_ssts(shard.clone()));
+            }
             executor::spawn_local(executor::Class::Raft, RaftLoop::run(shard.clone(), log, ahead_of));
             executor::spawn_local(executor::Class::Background, GcWorker::new(shard.clone()).run());
             executor::spawn_local(executor::Class::Background, Maintenance::new(shard.clone()).run());

@@ -1,6 +1,7 @@
 //! Background work on the engine: polling its statistics, size checks, compactions, the scrub and SST repairs.
 
 pub(crate) mod compaction;
+pub(crate) mod encryption;
 pub(crate) mod engine_monitor;
 pub(crate) mod gaps;
 mod lock_index;

@@ -24,7 +24,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run_recompression(shard: Rc<Shard>) {
     let (period, mut history) = (shard.ctx.config.maintenance.cold_after, ReadHistory::default());
     let mut next_check = executor::now() + period / CHECKS_PER_PERIOD;
-    while !period.is_zero() && sleep_while_open(&shard, next_check).await {
+    while !period.is_zero() && shard.run_state.sleep_while_open(Background::Recompression, next_check).await {
         let engine = shard.ctx.engine.clone();
         let list = move || [Cf::Default, Cf::Write].map(|cf| engine.sst_usage(cf)).concat();
         let ssts = executor::blocking(Class::Background, list).await;
@@ -39,22 +39,13 @@ pub(crate) async fn run_recompression(shard: Rc<Shard>) {
     }
 }
 
-/// Returns false if the shard is closing.
-async fn sleep_while_open(shard: &Shard, until: Instant) -> bool {
-    while !shard.run_state.is_closing() && executor::now() < until {
-        let woken = shard.run_state.wait_for_wake(Background::Recompression);
-        let _ = executor::timeout(until.since(executor::now()), woken).await;
-    }
-    !shard.run_state.is_closing()
-}
-
 /// Returns false if the rewrite cannot start before `deadline`.
 async fn try_rewrite(shard: &Shard, sst: SstUsage, deadline: Instant) -> bool {
     let (ctx, mut start) = (&shard.ctx, executor::now());
     let pause_end = || Instant(ctx.resources.recompression_pause_end.load(Ordering::Acquire));
     let _permit = loop {
         start = start.max(pause_end());
-        if start >= deadline || !sleep_while_open(shard, start).await {
+        if start >= deadline || !shard.run_state.sleep_while_open(Background::Recompression, start).await {
             return false;
         }
         if ctx.disk() != DiskUsage::Normal || shard.repairs.overlaps(&data_range(b"", b"")) {

@@ -43,6 +43,8 @@ pub(crate) struct LogWriter {
     samples: RefCell<WriteSamples>,
     /// The writes since the last report to the disk budget, and the time of that report.
     delays: RefCell<(LogDelays, Instant)>,
+    /// The log's part of the node's plain text; `None` on a node without data keys.
+    plain_bytes: Option<u64>,
 }
 
 impl LogWriter {
@@ -50,7 +52,10 @@ impl LogWriter {
         // Entries that recovery replayed are only in the memtables.
         let unflushed_since = Cell::new((log.unflushed_bytes() > 0).then(executor::now));
         let (written_at, maintained_at, maintenance, short_of_space_until) = Default::default();
+        let plain_bytes = log.encryption().has_keys().then(|| log.plain_bytes());
+        shard.ctx.resources.storage.update_plain_log_bytes(0, plain_bytes.unwrap_or(0));
         LogWriter {
+            plain_bytes,
             shard,
             log: Rc::new(log),
             written_at,
@@ -207,6 +212,10 @@ impl LogWriter {
             self.short_of_space_until = now + LOW_SPACE_PERIOD;
         }
         self.log.set_low_on_space(now < self.short_of_space_until);
+        if let Some(reported) = &mut self.plain_bytes {
+            let before = std::mem::replace(reported, self.log.plain_bytes());
+            self.shard.ctx.resources.storage.update_plain_log_bytes(before, *reported);
+        }
         let is_idle = self.maintenance.as_ref().is_none_or(Task::is_done);
         if is_idle && now.since(self.maintained_at) >= LOG_MAINTENANCE_INTERVAL && self.log.needs_purge() {
             self.maintained_at = now;
@@ -236,6 +245,13 @@ impl LogWriter {
             Err(LogError::DiskFull(_)) => Ok(()),
             sealed => sealed.map_err(log_failed).map(drop),
         }
+    }
+}
+
+impl Drop for LogWriter {
+    /// The node may outlive the shard.
+    fn drop(&mut self) {
+        self.shard.ctx.resources.storage.update_plain_log_bytes(self.plain_bytes.unwrap_or(0), 0);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use base::Instant;
 use executor::Notify;
 
 /// Whether a shard runs, closes or has finished, and the signals that wake its background tasks.
@@ -11,7 +12,7 @@ pub(crate) struct RunState {
     is_finished: Cell<bool>,
     is_log_corrupt: bool,
     /// Indexed by [`Background`].
-    signals: [Notify; 5],
+    signals: [Notify; 6],
 }
 
 /// A shard's background tasks.
@@ -22,6 +23,7 @@ pub(crate) enum Background {
     EngineMonitor,
     Scrub,
     Recompression,
+    Encryption,
 }
 
 impl RunState {
@@ -60,6 +62,14 @@ impl RunState {
     /// Wakes all background tasks, which exit if the shard is closing.
     pub(crate) fn wake_all(&self) {
         self.signals.iter().for_each(Notify::notify);
+    }
+
+    /// Sleeps on behalf of `task`. Returns false, at once, if the shard is closing.
+    pub(crate) async fn sleep_while_open(&self, task: Background, until: Instant) -> bool {
+        while !self.is_closing() && executor::now() < until {
+            let _ = executor::timeout(until.since(executor::now()), self.wait_for_wake(task)).await;
+        }
+        !self.is_closing()
     }
 
     /// Waits until `task` is woken.

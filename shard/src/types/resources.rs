@@ -159,6 +159,7 @@ impl NodeResources {
 #[derive(Debug, Default)]
 pub struct StorageGauge {
     file_bytes: AtomicU64,
+    plain_log_bytes: AtomicU64,
     throttled_shards: AtomicUsize,
     compactions: AtomicUsize,
 }
@@ -167,6 +168,11 @@ impl StorageGauge {
     /// Returns the size of all SSTs and Raft logs.
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the size of the Raft log files that may hold plain text, on a node that has data keys.
+    pub fn plain_log_bytes(&self) -> u64 {
+        self.plain_log_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns whether compaction debt throttles the writes of any shard.
@@ -183,6 +189,13 @@ impl StorageGauge {
     /// Replaces a shard's contribution `before` to the file size with `now`.
     pub(crate) fn update_file_bytes(&self, before: u64, now: u64) {
         self.file_bytes.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    /// Replaces a shard's contribution `before` to [`plain_log_bytes`](Self::plain_log_bytes) with `now`.
+    pub(crate) fn update_plain_log_bytes(&self, before: u64, now: u64) {
+        if before != now {
+            self.plain_log_bytes.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+        }
     }
 
     /// Records a change in whether a shard is throttled.

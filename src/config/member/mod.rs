@@ -75,6 +75,7 @@ impl MemberConfig {
         (server.name, server.data_dir) = (own.name.clone(), own.data_dir.clone());
         server.server.authorizer = shared.authorizer();
         server.election_delay = args.election_delay;
+        server.journal.encryption = shared.encryption()?;
         if own.quota_backend_bytes > 0 {
             server.quota_backend_bytes = usize::try_from(own.quota_backend_bytes).unwrap_or(usize::MAX);
         }

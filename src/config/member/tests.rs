@@ -68,7 +68,7 @@ fn faulty_and_unsupported_settings_are_refused() {
         ("[replication-mode]\nreplication-mode = 'dr-auto-sync'", "", "only \"majority\""),
         ("force-new-cluster = true", "", "--force-new-cluster"),
         ("[security]\ncacert_path = 'a'", "", "never ignored"),
-        ("[security.encryption]\ndata-encryption-method = 'aes128-ctr'", "", "encryption at rest"),
+        ("[security.encryption]\ndata-encryption-method = 'aes128-ctr'", "", "needs security.encryption.master-key"),
         ("[storage]\napi-version = 2", "", "unknown key `storage.api-version`"),
     ] {
         assert_rejected(load(text, flags), expected);

@@ -46,7 +46,7 @@ pub(crate) fn lifecycle(event: u64, kind: LifecycleKind, effects: Vec<LogEffect>
 
 /// A log on a faulty disk, and its model.
 pub(crate) struct Driver {
-    config: LogConfig,
+    pub config: LogConfig,
     pub disk: FaultyDisk,
     pub log: RaftLog<FaultyDisk>,
     pub engine: EngineState,

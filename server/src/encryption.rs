@@ -1,0 +1,104 @@
+//! A node's encryption at rest: loading its keys, and reporting how much is still plain text.
+
+use std::path::Path;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use base::metrics::{Samples, Value};
+use encryption::{Encryption, KeyError, Method};
+use executor::Class;
+use shard::CoreHost;
+
+use crate::{Node, NodeError, NodeIdent};
+
+/// The shortest pause between two scans of the files.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause is also at least this many times as long as the last scan, which visits every SST.
+const SCAN_PAUSE_FACTOR: u32 = 200;
+
+/// The state of encryption, as shown by `/status`.
+#[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct EncryptionReport {
+    /// The method for new data.
+    pub method: Method,
+    /// The size of the files with user data in plain text. Absent until they have been scanned, and on a node that has
+    /// never been encrypted.
+    pub plain_bytes: Option<u64>,
+    /// The data keys, oldest first.
+    pub keys: Vec<KeyReport>,
+}
+
+/// A data key.
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+#[allow(missing_docs, reason = "most field names say it all")]
+pub struct KeyReport {
+    pub id: String,
+    pub method: Method,
+    /// Unix time in seconds.
+    pub created_at_s: u64,
+    /// The size of the files under this key, without the Raft logs.
+    pub bytes: u64,
+}
+
+base::metrics! {
+    pub(crate) const ENCRYPTION_METRICS("basalt_encryption_", []) = |report: EncryptionReport| {
+        Gauge info["method"] "Always 1. The label is the method for new data."
+            = Samples::labelled([([report.method.to_string()], 1)]);
+        Gauge data_keys "Data keys of the node." = report.keys.len() as u64;
+        Gauge plain_bytes "Bytes of files with user data in plain text. Absent on a node without data keys."
+            = Samples(Vec::from_iter(report.plain_bytes.map(|bytes| (Vec::new(), Value::Integer(bytes)))));
+    }
+}
+
+/// Reads the keys of a locked data directory. Changes no file.
+pub(crate) async fn load_keys(data_dir: &Path, encryption: &Encryption) -> Result<(), NodeError> {
+    encryption.load(data_dir).await?;
+    if !encryption.has_keys() && NodeIdent::load(data_dir).await?.is_some_and(|ident| ident.is_encrypted()) {
+        return Err(KeyError::Missing { dir: data_dir.to_owned() }.into());
+    }
+    Ok(())
+}
+
+/// Rotates the data key and scans the files, until the node stops.
+pub(crate) async fn run(node: Arc<Node>) {
+    let (encryption, dir) = (node.config.encryption(), &node.config.data_dir);
+    let scan = async {
+        while encryption.has_keys() {
+            let (started, source, dir) = (executor::now(), node.source.clone(), dir.clone());
+            let usage = executor::blocking(Class::Background, move || source.encryption_usage(&dir)).await;
+            let usage =
+                usage.inspect_err(|error| tracing::debug!(%error, "failed to sum the files by their data keys"));
+            *node.encryption_usage.lock().unwrap_or_else(PoisonError::into_inner) = usage.ok();
+            executor::sleep(SCAN_INTERVAL.max(executor::now().since(started) * SCAN_PAUSE_FACTOR)).await;
+        }
+    };
+    futures_util::join!(encryption.clone().rotate_periodically(dir.clone()), scan);
+}
+
+/// Combines the last scan with the Raft logs' plain text.
+pub(crate) fn report(node: &Node, host: &CoreHost) -> EncryptionReport {
+    let (encryption, usage) =
+        (node.config.encryption(), node.encryption_usage.lock().unwrap_or_else(PoisonError::into_inner));
+    let bytes = |key| usage.as_ref().map(|usage| usage.get(&key).copied().unwrap_or(0));
+    let describe = |key: encryption::KeyInfo| KeyReport {
+        id: key.id.to_string(),
+        method: key.method,
+        created_at_s: key.created_at_s,
+        bytes: bytes(Some(key.id)).unwrap_or(0),
+    };
+    EncryptionReport {
+        method: encryption.method(),
+        plain_bytes: bytes(None).map(|bytes| bytes + host.node.resources.storage.plain_log_bytes()),
+        keys: encryption.keys().into_iter().map(describe).collect(),
+    }
+}
+
+/// Returns whether the file at `path` may hold keys or values, and is encrypted as a whole if at all.
+pub fn has_user_data(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    match path.parent().and_then(Path::file_name).and_then(|dir| dir.to_str()) {
+        Some("engine") => name.ends_with(".sst") || name.starts_with("MANIFEST-") || name.starts_with("gc-horizons"),
+        Some("snap" | "import") => true,
+        _ => name.starts_with(crate::node::destroyed::FILE),
+    }
+}
