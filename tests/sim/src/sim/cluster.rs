@@ -14,6 +14,7 @@ use executor::{Io, IoKind};
 use server::{Node, NodeConfig, NodeReady, run_core};
 
 use super::durability::{Disks, NodeDisks};
+use super::encryption::MachineKeys;
 use super::engines::SimEngineSource;
 use super::hot_keys::{self, ClientMode};
 use super::invariants::{self, Leaders, NodeView, PeerHistory};
@@ -40,6 +41,7 @@ pub(super) struct ClusterNode {
     pub(super) sim: SimNode,
     pub(super) engines: SimEngineSource,
     pub(super) config: NodeConfig,
+    pub(super) keys: Rc<MachineKeys>,
     /// The node's store id while it serves, else 0.
     pub(super) serving_store: Arc<AtomicU64>,
 }
@@ -93,7 +95,9 @@ impl Cluster {
         let sim_seed = prng.next_u64();
         let sim = if is_fault_free { SimConfig::default() } else { SimConfig::arbitrary(&mut prng) };
         let sim = Sim::new(sim_seed, sim);
-        let pd = PdMachine::all(&sim, plan.pd_members);
+        let keys =
+            |machine: usize| MachineKeys::new(plan.has(Feature::Encryption), base::hash::fold(seed, machine as u64));
+        let pd = PdMachine::all(&sim, plan.pd_members, |index| keys(plan.nodes + index));
         let node = sim.add_node("node", NODE_IP);
         let client = sim.add_node("client", CLIENT_IP);
         let leaders = Arc::default();
@@ -101,7 +105,13 @@ impl Cluster {
         let engines = SimEngineSource::new(&mut prng, &leaders, is_cache_cold);
         let gc_driver = GcDriver::of(seed, &plan);
         let config = node_config::draw(seed, &plan, gc_driver, &mut prng);
-        let mut nodes = vec![ClusterNode { sim: node, engines, config: config.clone(), serving_store: Arc::default() }];
+        let mut nodes = vec![ClusterNode {
+            sim: node,
+            engines,
+            config: config.clone(),
+            keys: keys(0).into(),
+            serving_store: Arc::default(),
+        }];
         for number in 1..plan.nodes {
             let ip = IpAddr::V4(Ipv4Addr::new(10, 0, 1, number as u8));
             let config = NodeConfig {
@@ -111,7 +121,7 @@ impl Cluster {
             };
             let (engines, sim) =
                 (SimEngineSource::new(&mut prng, &leaders, is_cache_cold), sim.add_node(&format!("node-{number}"), ip));
-            nodes.push(ClusterNode { sim, engines, config, serving_store: Arc::default() });
+            nodes.push(ClusterNode { sim, engines, config, keys: keys(number).into(), serving_store: Arc::default() });
         }
         let replicas = if plan.nodes > 3 && prng.one_in(2) { 5 } else { 3 };
         let has_txns = plan.txn || plan.has(Feature::Tables) || gc_driver.is_some();
@@ -225,6 +235,7 @@ impl Cluster {
         let disks = |node: &ClusterNode| NodeDisks {
             disk: self.sim.disk(node.sim),
             engines: node.engines.clone(),
+            keys: node.keys.clone(),
             serving_store: node.serving_store.clone(),
         };
         let disks = Disks::new(self.nodes.iter().map(disks).collect(), self.is_log_corrupted.clone());
@@ -400,6 +411,7 @@ impl Cluster {
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();
+        config.log.encryption = self.nodes[index].keys.next();
         config.shard.muted_store = Some(self.muted_store.clone());
         config.labels.extend(self.plan.rules.then(|| ("node".to_owned(), index.to_string())));
         config.seed = self.prng.next_u64();

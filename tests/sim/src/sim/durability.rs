@@ -10,6 +10,7 @@ use base::StoreId;
 use checkers::voters::{min_voters, voter_count};
 use executor::sim::SimDisk;
 
+use super::encryption::MachineKeys;
 use super::engines::SimEngineSource;
 use super::imports::IMPORT_DIR;
 use super::invariants::NodeView;
@@ -34,6 +35,7 @@ pub(super) struct Disks {
 pub(super) struct NodeDisks {
     pub(super) disk: SimDisk,
     pub(super) engines: SimEngineSource,
+    pub(super) keys: Rc<MachineKeys>,
     /// The node's store id while it serves, else 0.
     pub(super) serving_store: Arc<AtomicU64>,
 }
@@ -89,6 +91,8 @@ impl NodeDisks {
 
     /// Returns whether `needle` would survive a power failure.
     fn is_durable(&self, needle: &[u8]) -> bool {
-        self.engines.has_durable_value(needle) || self.disk.contains_durable(needle)
+        self.engines.has_durable_value(needle)
+            || self.disk.contains_durable(needle)
+            || self.keys.has_durable_record(&self.disk, needle)
     }
 }

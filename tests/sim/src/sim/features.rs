@@ -90,6 +90,8 @@ features! {
     ChangeFeeds 40,
     /// A log backup runs, and is read at each checkpoint. With `Backups`, some are rolled forward.
     LogBackup 30,
+    /// Nodes and PD members encrypt their files, and change methods and keys.
+    Encryption 40,
 }
 
 impl Feature {
@@ -120,9 +122,11 @@ impl Feature {
 pub struct Features(u64);
 
 impl Features {
-    /// Draws each feature independently.
-    pub(super) fn draw(prng: &mut Prng) -> Features {
-        let drawn = CHANCES.iter().filter(|(_, percent)| prng.below(100) < *percent);
+    /// Draws each feature independently. `Encryption` has its own PRNG, so that it does not change a seed's faults.
+    pub(super) fn draw(seed: u64, prng: &mut Prng) -> Features {
+        let mut own = Prng::new(base::hash::fold(seed, 0xE2C7));
+        let mut chance = |feature| if feature == Feature::Encryption { own.below(100) } else { prng.below(100) };
+        let drawn = CHANCES.iter().filter(|(feature, percent)| chance(*feature) < *percent);
         drawn.map(|(feature, _)| *feature).collect()
     }
 

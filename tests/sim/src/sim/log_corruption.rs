@@ -174,8 +174,11 @@ impl Cluster {
                 executor::sleep(Duration::from_millis(100)).await;
             }
         });
-        let (dir, source, log) =
-            (node.config.data_dir.clone(), Arc::new(node.engines.clone()), node.config.log.clone());
+        let (dir, source, log) = (
+            node.config.data_dir.clone(),
+            Arc::new(node.engines.clone()),
+            raftlog::LogConfig { encryption: node.keys.next(), ..node.config.log.clone() },
+        );
         let found: Rc<RefCell<Option<PeerList>>> = Rc::default();
         let reported = found.clone();
         self.sim.start(node.sim, 1, move |_| {

@@ -10,6 +10,7 @@ mod change_feeds;
 mod cluster;
 mod comparison;
 mod durability;
+mod encryption;
 mod engines;
 mod failure_scenarios;
 mod faults;

@@ -12,6 +12,7 @@ use proto::etcdserverpb;
 use shard::InjectedBug;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
+use super::encryption::MachineKeys;
 use super::{Focus, operators};
 use crate::client::{Client, call_context};
 
@@ -35,6 +36,7 @@ pub(super) struct PdMachine {
     generation: u32,
     pub(super) is_member: bool,
     origin: Origin,
+    keys: MachineKeys,
 }
 
 /// How a machine's member has come to its group.
@@ -50,10 +52,10 @@ pub(super) enum Origin {
 
 impl PdMachine {
     /// Creates all machines. The first `members` form the group.
-    pub(super) fn all(sim: &Sim, members: usize) -> Vec<PdMachine> {
+    pub(super) fn all(sim: &Sim, members: usize, keys: impl Fn(usize) -> MachineKeys) -> Vec<PdMachine> {
         let machine = |index| {
             let sim = sim.add_node(&format!("pd-{index}"), pd_address(index).ip());
-            PdMachine { sim, generation: 0, is_member: index < members, origin: Origin::Regular }
+            PdMachine { sim, generation: 0, is_member: index < members, origin: Origin::Regular, keys: keys(index) }
         };
         (0..PD_MACHINES).map(machine).collect()
     }
@@ -125,6 +127,7 @@ impl Cluster {
             join: if generation == 0 || origin == Origin::Empty { Vec::new() } else { self.pd_addresses() },
             force_new_cluster: (origin == Origin::Forced).then_some(0),
             max_replicas: self.replicas as u32,
+            journal: pd::storage::JournalConfig { encryption: self.pd[index].keys.next(), ..Default::default() },
             faults: pd_core::raft::Faults {
                 bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TsoBoundNotPersisted),
                 keeps_leadership_when_stalled: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),

@@ -17,10 +17,11 @@ use server::NodeConfig;
 use shard::{stored_data, stored_peers};
 
 use super::cluster::{Cluster, ClusterNode, RECOVERY_LIMIT};
+use super::encryption::MachineKeys;
 use super::engines::SimEngineSource;
 use super::invariants::{self, NodeView};
 use super::pd_group::{PD_ENDPOINTS, pd_address};
-use super::{Focus, Plan, Report, operators};
+use super::{Feature, Focus, Plan, Report, operators};
 use crate::client::{CallResult, Client};
 
 pub(super) const PATH: &str = "/pd/api/v1/admin/unsafe/remove-failed-stores";
@@ -153,7 +154,13 @@ impl Cluster {
         let config = NodeConfig { listen, status_listen, ..self.nodes[0].config.clone() };
         let engines = SimEngineSource::new(&mut self.prng, &self.leaders, false);
         let sim = self.sim.add_node(&format!("new-node-{number}"), ip);
-        self.nodes.push(ClusterNode { sim, engines, config, serving_store: Arc::default() });
+        self.nodes.push(ClusterNode {
+            keys: MachineKeys::new(self.plan.has(Feature::Encryption), self.seed ^ self.nodes.len() as u64).into(),
+            sim,
+            engines,
+            config,
+            serving_store: Arc::default(),
+        });
         self.make_links_reliable();
         self.start_node(self.nodes.len() - 1);
         self.run_until_ok(RECOVERY_LIMIT, |_| Ok(()));

@@ -10,6 +10,7 @@ use super::{Mix, Switch};
 pub const RARE_STATES: &[&str] = &[
     "GC overtakes a flashback",
     "SST recompressed",
+    "SST rewritten for encryption",
     "a compaction expires a value",
     "a restore compares raw keys one by one",
     "a restore leaves out a replica",
@@ -18,6 +19,7 @@ pub const RARE_STATES: &[&str] = &[
     "coprocessor cache hit",
     "corrupt leader with a corrupt follower",
     "corrupt merge source",
+    "data key created",
     "destruction during a migration",
     "destruction during a size scan",
     "external storage fails",

@@ -79,7 +79,7 @@ impl Mix {
     /// Draws the plan of `seed`.
     pub fn draw(seed: u64) -> Mix {
         let mut prng = Prng::new(base::hash::fold(seed, 0x313D));
-        let features = Features::draw(&mut prng).made_valid();
+        let features = Features::draw(seed, &mut prng).made_valid();
         let enabled = Fault::all().filter(|_| prng.one_in(2));
         let tickets: Vec<Fault> =
             enabled.flat_map(|fault| std::iter::repeat_n(fault, fault.weight() as usize)).collect();
