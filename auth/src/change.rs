@@ -9,7 +9,6 @@ use crate::{Access, Grant, Keyspace, Policy, Roles};
 const NAME_CHARS_MAX: usize = 64;
 /// Every node fetches and resolves the whole policy after each change. An export must also fit in one HTTP request.
 const POLICY_BYTES_MAX: usize = 1000 << 10;
-const KEYSPACE_ID_MAX: u32 = 0xFF_FFFF;
 
 /// One change, as the body of a request to PD. Keyspaces are given by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +107,14 @@ impl Policy {
                 self.roles.remove(&role).ok_or_else(|| missing_role(&role))?;
                 self.users.values_mut().for_each(|roles| _ = roles.remove(&role));
             }
-            Change::Import { policy } => self = Policy { version: self.version, ..policy },
+            Change::Import { policy } => {
+                self = Policy { version: self.version, ..policy };
+                // The file may come from a cluster in which its IDs belong to other keyspaces.
+                for keyspace in self.roles.values_mut().flatten().filter_map(|grant| grant.keyspace.as_mut()) {
+                    let id = keyspace_id(&keyspace.name);
+                    keyspace.id = id.ok_or_else(|| ChangeError::NoKeyspace(keyspace.name.clone()))?;
+                }
+            }
         }
         self.version += 1;
         self.validate()?;
@@ -130,10 +136,6 @@ impl Policy {
                 None if !self.roles.contains_key(role) => return Err(ChangeError::NoRole(role.clone())),
                 _ => {}
             }
-        }
-        let mut keyspaces = self.roles.values().flatten().filter_map(|grant| grant.keyspace.as_ref());
-        if let Some(keyspace) = keyspaces.find(|keyspace| keyspace.id > KEYSPACE_ID_MAX) {
-            return Err(ChangeError::NoKeyspace(keyspace.name.clone()));
         }
         if self.encode().len() > POLICY_BYTES_MAX { Err(ChangeError::TooLarge) } else { Ok(()) }
     }

@@ -6,6 +6,7 @@
 use proto::shallow::ShallowError;
 use proto::shallow::wire::Fields;
 
+use crate::spans::of_prefix;
 use crate::{Denial, Rights, Roles, Spans};
 
 /// What a command does with its keys.
@@ -72,8 +73,8 @@ struct Found {
 }
 
 impl Command {
-    /// Checks an encoded request.
-    pub fn check(&self, rights: &Rights, request: &[u8]) -> Result<Admission, Denial> {
+    /// Checks an encoded request. Only a node with API V2 `has_keyspaces`.
+    pub fn check(&self, rights: &Rights, has_keyspaces: bool, request: &[u8]) -> Result<Admission, Denial> {
         rights.check_user()?;
         let exempt = match self.0 {
             Effect::Read | Effect::Write => Roles::ADMIN,
@@ -105,7 +106,13 @@ impl Command {
                 _ => (within(&rights.read, Denial::Read)?, true),
             },
             // With only a part of a keyspace, a lock may have its primary or its secondaries outside the grant.
-            Effect::CheckPrimary => (within(&rights.related, Denial::Read)?, !rights.write.includes(&rights.related)),
+            Effect::CheckPrimary if has_keyspaces || rights.read.is_empty() => {
+                (within(&rights.related, Denial::Read)?, !rights.write.includes(&rights.related))
+            }
+            // Without keyspaces, any two keys may share a transaction, whatever their first bytes are.
+            Effect::CheckPrimary => {
+                (within(&Spans::from_iter([of_prefix("")]), Denial::Read)?, !rights.write.covers(b"", b""))
+            }
         };
         Ok(Admission { timestamp: if rights.has(Roles::GC) { 0 } else { found.timestamp }, needs_supervision })
     }
@@ -181,7 +188,7 @@ mod tests {
         let roles = [("role".into(), vec![grant(Access::ReadWrite, "b"), grant(Access::Read, "d")])].into();
         let policy = Policy { version: 1, users: [("ann".into(), ["role".into()].into())].into(), roles };
         let Some(Rule::Command(command)) = table::method("tikvpb.Tikv", method) else { panic!("{method}") };
-        command.check(&Rights::resolve("ann", &Settings::default(), Some(&policy)), request)
+        command.check(&Rights::resolve("ann", &Settings::default(), Some(&policy)), true, request)
     }
 
     fn check(method: &str, request: impl Message) -> Result<bool, Denial> {

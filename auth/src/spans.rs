@@ -33,6 +33,11 @@ impl Spans {
         self.0.is_empty()
     }
 
+    /// Returns the start and the end of each range, in ascending order.
+    pub fn ranges(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.0.iter().map(|(start, end)| (&start[..], &end[..]))
+    }
+
     /// Returns the end of the range that has `key`.
     fn end_after(&self, key: &[u8]) -> Option<&[u8]> {
         let (_, end) = self.0[..self.0.partition_point(|(start, _)| &start[..] <= key)].last()?;

@@ -5,9 +5,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, Extent, LockPolicy, Timeouts};
+use bytes::Bytes;
+use client::{Client, Error, Extent, Failure, KeyRange, LockPolicy, Region, Timeouts};
+use mvcc::txn::holder_infos;
 use pd_client::PdClient;
-use proto::kvrpcpb::{ApiVersion, LockInfo};
+use proto::kvrpcpb::{self as kv, ApiVersion, LockInfo};
 use proto::rpc::LocalFuture;
 use shard::{ApiMode, CoreHost};
 
@@ -15,6 +17,7 @@ use crate::Node;
 
 /// The user's client retries, and has a deadline of its own.
 const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(3), retry: Duration::from_secs(3) };
+const LOCKS_PER_SCAN: u32 = 1024;
 
 /// One core's resolver. It connects at its first use.
 pub(crate) struct Resolver {
@@ -50,4 +53,50 @@ impl service::LockResolver for Resolver {
             Ok(resolution.map_err(|error| error.to_string())?.has_removed)
         })
     }
+
+    fn find(
+        self: Rc<Self>,
+        ranges: Vec<kv::KeyRange>,
+        start_ts: u64,
+        primary: Bytes,
+    ) -> LocalFuture<Result<Option<LockInfo>, String>> {
+        Box::pin(async move {
+            let client = self.client().await?;
+            for kv::KeyRange { start_key: start, end_key: end } in ranges {
+                let found = Box::pin(find_lock(&client, KeyRange { start, end }, start_ts, &primary)).await;
+                if let Some(lock) = found.map_err(|error| error.to_string())? {
+                    return Ok(Some(lock));
+                }
+            }
+            Ok(None)
+        })
+    }
+}
+
+/// Returns the first lock in `keys` of the transaction `start_ts` that names `primary`.
+async fn find_lock(client: &Client, keys: KeyRange, start_ts: u64, primary: &Bytes) -> Result<Option<LockInfo>, Error> {
+    let search = async |region: &Region, _: &KeyRange| {
+        let (start_key, end_key) = (keys.start.clone(), keys.end.clone());
+        let mut scan =
+            kv::ScanLockRequest { max_version: start_ts, start_key, end_key, limit: LOCKS_PER_SCAN, context: None };
+        loop {
+            let page = client.send(region, primary, scan.clone()).await?;
+            if page.error.is_some() {
+                return Err(Failure::Transient("a lock is being written".into()));
+            }
+            let mut holders = page.locks.iter().flat_map(holder_infos);
+            let found = holders.find(|lock| lock.lock_version == start_ts && lock.primary_lock == primary);
+            match page.locks.last() {
+                Some(last) if found.is_none() => scan.start_key = [&last.key[..], &[0]].concat().into(),
+                _ => return Ok(found.cloned()),
+            }
+        }
+    };
+    let mut regions = client.walk("find a lock", keys.encode());
+    while let Some(found) = regions.next(&search).await? {
+        if found.is_some() {
+            return Ok(found);
+        }
+    }
+    Ok(None)
 }

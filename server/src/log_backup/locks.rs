@@ -40,9 +40,14 @@ pub(super) async fn run(run: &Run<'_>, recorder: &Recorder) {
 /// Checks the locks up to each of `versions` in the region of `key`.
 async fn resolve(client: &Client, key: &Bytes, versions: [u64; 2]) -> Result<(), Error> {
     for max_version in versions {
-        let scan = ScanLockRequest { max_version, limit: LOCKS_PER_SCAN, ..Default::default() };
-        let (found, _) = client.call(key, b"", scan).await?;
-        client.resolve_locks(&found.locks, LockPolicy::Wait, Extent::Regions).await?;
+        let mut scan = ScanLockRequest { max_version, limit: LOCKS_PER_SCAN, ..Default::default() };
+        loop {
+            let (found, _) = client.call(key, b"", scan.clone()).await?;
+            // Only these locks: another tenant's transaction may have the same start timestamp.
+            let resolution = client.resolve_locks(&found.locks, LockPolicy::Wait, Extent::Keys).await?;
+            let Some(last) = found.locks.last().filter(|_| resolution.has_removed) else { break };
+            scan.start_key = [&last.key[..], &[0]].concat().into();
+        }
     }
     Ok(())
 }

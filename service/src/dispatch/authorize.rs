@@ -9,7 +9,7 @@ use executor::Class;
 use mvcc::txn::TimeStamp;
 use net::{Caller, Refusal};
 use proto::rpc::Status;
-use shard::RequestTimes;
+use shard::{ApiMode, RequestTimes};
 
 use super::refusal;
 use crate::TikvService;
@@ -41,7 +41,7 @@ impl Call<'_> {
     pub(super) fn check(&self, rule: Option<Rule>) -> Verdict {
         let outcome = match rule {
             Some(Rule::Command(rule)) if self.body.len() > CHECKED_ON_CORE_MAX => return Verdict::Deferred(rule),
-            Some(Rule::Command(rule)) => match rule.check(&self.caller.rights(), self.body) {
+            Some(Rule::Command(rule)) => match rule.check(&self.caller.rights(), self.has_keyspaces(), self.body) {
                 Ok(admission) if admission.needs_supervision || !self.is_current(admission) => {
                     return Verdict::Deferred(rule);
                 }
@@ -62,6 +62,10 @@ impl Call<'_> {
         Ok(())
     }
 
+    fn has_keyspaces(&self) -> bool {
+        self.service.host.node.api == ApiMode::V2
+    }
+
     fn is_current(&self, admission: Admission) -> bool {
         self.service.concurrency.is_current(TimeStamp(admission.timestamp), self.times.arrived)
     }
@@ -69,11 +73,12 @@ impl Call<'_> {
     /// Returns the response to a command whose verdict was deferred.
     pub(super) async fn check_and_serve(&self, rule: &'static Command) -> Result<Bytes, Status> {
         let (rights, body) = (Arc::clone(&self.caller.rights()), self.body.clone());
+        let has_keyspaces = self.has_keyspaces();
         let checked = if body.len() > CHECKED_ON_CORE_MAX {
             let rights = Arc::clone(&rights);
-            executor::blocking(Class::Foreground, move || rule.check(&rights, &body)).await
+            executor::blocking(Class::Foreground, move || rule.check(&rights, has_keyspaces, &body)).await
         } else {
-            rule.check(&rights, &body)
+            rule.check(&rights, has_keyspaces, &body)
         };
         let checked = match checked {
             Ok(admission) if !self.is_current(admission) => {

@@ -5,6 +5,7 @@
 //! node finds the locks itself, skips those outside the grant, and asks the primary about those that the user only reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use auth::{Denial, Rights};
@@ -17,6 +18,7 @@ use proto::shallow::tag;
 
 use super::authorize::Call;
 use super::refusal;
+use crate::LockResolver;
 use crate::state::concurrency_manager::PD_TIMEOUT;
 use crate::types::response::{ErrorResponse, encode_region_error};
 
@@ -58,17 +60,22 @@ impl Call<'_> {
         // About a primary outside its grant, the user learns the status, and changes nothing that has not expired.
         let is_readable = rights.read.contains(&request.primary_key);
         request.caller_start_ts = if is_readable { request.caller_start_ts } else { 0 };
-        request.rollback_if_not_exist &= is_readable && has_lived(request.lock_ts, TTL_MIN, now);
+        let may_roll_back = request.rollback_if_not_exist && has_lived(request.lock_ts, TTL_MIN, now);
+        // For a pessimistic lock, the handler only reports that the primary is missing.
+        request.rollback_if_not_exist = may_roll_back && (is_readable || request.resolving_pessimistic_lock);
         request.current_ts = request.current_ts.min(now.0);
         (request.verify_is_primary, request.force_sync_commit) = (true, false);
         let encoded = self.serve(self.tag, rpc::encode(&request)).await?;
         let response: kv::CheckTxnStatusResponse = rpc::decode(encoded.clone())?;
         // The secondaries decide an expired async commit, and may be outside the grant.
         let has_expired = |lock: &kv::LockInfo| has_lived(lock.lock_version, Duration::from_millis(lock.lock_ttl), now);
-        let Some(primary) = response.lock_info.filter(|lock| lock.use_async_commit && has_expired(lock)) else {
-            return Ok(encoded);
-        };
-        self.resolve_as_node(vec![primary]).await?;
+        let mut undecided = response.lock_info.filter(|lock| lock.use_async_commit && has_expired(lock));
+        // A client has died before it wrote a primary outside the grant. Only a lock inside the grant proves that.
+        if may_roll_back && response.error.is_some_and(|error| error.txn_not_found.is_some()) {
+            undecided = self.find_readable_lock(rights, &request).await?;
+        }
+        let Some(lock) = undecided else { return Ok(encoded) };
+        self.resolve_as_node(vec![lock]).await?;
         Ok(self.serve(self.tag, rpc::encode(&request)).await?)
     }
 
@@ -162,6 +169,8 @@ impl Call<'_> {
                 return Ok(refusal::response(self.tag, self.caller.refuse(&self.name(), Denial::RunningTransaction))?);
             }
             match found.last().filter(|_| count >= LOCKS_PER_SCAN) {
+                // The limit may have cut the holders of a shared lock short.
+                Some(last) if found.len() > 1 => scan.start_key = last.key.clone(),
                 Some(last) => scan.start_key = successor(&last.key),
                 // A successful response has no fields set.
                 None => return Ok(Bytes::new()),
@@ -180,13 +189,30 @@ impl Call<'_> {
     }
 
     async fn resolve_as_node(&self, locks: Vec<kv::LockInfo>) -> Result<bool, Stop> {
-        let resolver =
-            self.service.lock_resolver.get().ok_or_else(|| Status::unimplemented("the node resolves no locks"))?;
-        resolver.clone().resolve(locks).await.map_err(|error| {
-            // The cause may name keys outside the grant.
-            tracing::debug!(error, "failed to resolve locks for a reader");
-            self.busy("failed to resolve the locks".into())
-        })
+        self.resolver()?.resolve(locks).await.map_err(|error| self.resolver_failed(&error))
+    }
+
+    /// Returns a lock in the user's grants that belongs to the transaction of `request`.
+    async fn find_readable_lock(
+        &self,
+        rights: &Rights,
+        request: &kv::CheckTxnStatusRequest,
+    ) -> Result<Option<kv::LockInfo>, Stop> {
+        let copy = Bytes::copy_from_slice;
+        let ranges =
+            rights.read.ranges().map(|(start, end)| kv::KeyRange { start_key: copy(start), end_key: copy(end) });
+        let found = self.resolver()?.find(ranges.collect(), request.lock_ts, request.primary_key.clone());
+        found.await.map_err(|error| self.resolver_failed(&error))
+    }
+
+    fn resolver(&self) -> Result<Rc<dyn LockResolver>, Status> {
+        self.service.lock_resolver.get().cloned().ok_or_else(|| Status::unimplemented("the node resolves no locks"))
+    }
+
+    fn resolver_failed(&self, error: &str) -> Stop {
+        // The cause may name keys outside the grant.
+        tracing::debug!(error, "failed to resolve locks for a reader");
+        self.busy("failed to resolve the locks".into())
     }
 
     async fn now(&self) -> Result<TimeStamp, Stop> {

@@ -46,6 +46,14 @@ const READ_AHEAD_DIVISOR: u64 = 8;
 pub trait LockResolver {
     /// Commits or rolls back those of `locks` whose transactions have finished or expired. Returns whether there were any.
     fn resolve(self: Rc<Self>, locks: Vec<kvrpcpb::LockInfo>) -> LocalFuture<Result<bool, String>>;
+
+    /// Searches `ranges` of user keys for a lock of the transaction `start_ts` that names `primary`.
+    fn find(
+        self: Rc<Self>,
+        ranges: Vec<kvrpcpb::KeyRange>,
+        start_ts: u64,
+        primary: bytes::Bytes,
+    ) -> LocalFuture<Result<Option<kvrpcpb::LockInfo>, String>>;
 }
 
 /// One core's instance of the `tikvpb.Tikv` service.

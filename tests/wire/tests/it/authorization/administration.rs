@@ -13,6 +13,25 @@ use proto::tikvpb::TikvClient;
 use super::site::{Site, cx, is_refusal, run, section};
 
 #[test]
+fn an_import_matches_keyspaces_by_name() {
+    let site = Site::start("enforce", 2, 1, 1);
+    site.administer(&["keyspace create bank", "keyspace create shop", "auth role grant own read --keyspace bank"]);
+    let policy = || site.cluster.get("/basalt/authorization")["policy"]["roles"]["own"][0]["keyspace"].clone();
+    let (bank, exported) = (policy(), site.ctl_as("root", "auth export").expect("the policy"));
+    // As if from a cluster in which another keyspace has the bank's ID.
+    let import = |name: &str| {
+        let file = site.dir.path().join("policy.json");
+        std::fs::write(&file, exported.replace("bank", name)).expect("a file");
+        site.ctl_as("root", &format!("auth import {}", file.display()))
+    };
+    assert!(import("absent").expect_err("an unknown keyspace").contains("there is no keyspace"));
+    import("shop").expect("an import");
+    let shop = site.cluster.get("/pd/api/v2/keyspaces/shop");
+    assert_eq!((&policy()["name"], &policy()["id"]), (&shop["name"], &shop["id"]));
+    assert_ne!(shop["id"], bank["id"]);
+}
+
+#[test]
 fn no_change_locks_the_administrator_or_the_nodes_out() {
     run(async || {
         let mut site = Site::start("enforce", 1, 1, 1);

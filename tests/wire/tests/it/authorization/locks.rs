@@ -1,13 +1,15 @@
 //! What readers and tenants can do to the locks and timestamps of others. All prefixes are in one region.
 
+use std::process::Command;
 use std::time::Duration;
 
+use basalt_wire::process::binary;
 use base::TimeStamp;
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 use proto::tikvpb::TikvClient;
 
-use super::site::{Site, cx, is_refusal, run};
+use super::site::{Site, TIMEOUT, cx, is_refusal, run};
 
 /// The TTL of a transaction that runs throughout a test, in milliseconds.
 const LONG_TTL: u64 = 600_000;
@@ -51,6 +53,26 @@ impl Store {
         let response = self.client("root").kv_prewrite(cx(), &request).await.expect("a response");
         assert_eq!((response.region_error, response.errors), (None, Vec::new()));
         start_version
+    }
+
+    /// Prewrites `keys` alone, with a primary that may be elsewhere.
+    async fn prewrite_part(&self, keys: Vec<Bytes>, primary: &'static str, start_version: u64, lock_ttl: u64) {
+        let put = |key| kv::Mutation { key, value: "new".into(), ..Default::default() };
+        let request = kv::PrewriteRequest {
+            context: self.context.clone(),
+            mutations: keys.into_iter().map(put).collect(),
+            primary_lock: primary.into(),
+            start_version,
+            lock_ttl,
+            ..Default::default()
+        };
+        let response = self.client("root").kv_prewrite(cx(), &request).await.expect("a response");
+        assert_eq!((response.region_error, response.errors), (None, Vec::new()));
+    }
+
+    /// Returns a timestamp from 10 s ago.
+    async fn old_timestamp(&self) -> u64 {
+        self.site.timestamp().await - TimeStamp::from_millis(10_000).0
     }
 
     async fn resolve(
@@ -136,6 +158,108 @@ fn a_reader_finishes_transactions_only_as_their_primaries_have_decided() {
         assert_eq!(store.resolve("reader", start, 0, &[]).await.error, None);
         assert_eq!(store.states(["a6"]).await, ["absent"]);
         assert!(store.check_status("b7", 1).await.error.is_some_and(|error| error.txn_not_found.is_some()));
+    });
+}
+
+#[test]
+fn a_missing_primary_outside_the_grant_blocks_a_reader_only_until_its_lock_expires() {
+    run(async || {
+        let store = Store::start();
+        let is_missing = |status: kv::CheckTxnStatusResponse| status.error.is_some_and(|e| e.txn_not_found.is_some());
+        let start = store.old_timestamp().await;
+        store.prewrite_part(bytes_of(&["a1"]), "b1", start, LONG_TTL).await;
+        assert!(is_missing(store.check_status("b1", start).await), "the primary may still arrive");
+
+        store.prewrite_part(bytes_of(&["a2"]), "b2", start + 1, 3000).await;
+        store.prewrite_part(bytes_of(&["b4"]), "b3", start + 1, 3000).await;
+        assert!(is_missing(store.check_status("b3", start + 1).await), "no lock in the grant names this primary");
+        let status = store.check_status("b2", start + 1).await;
+        assert_eq!((status.error, status.lock_ttl, status.commit_version), (None, 0, 0));
+        assert_eq!(store.states(["a1", "a2", "b4"]).await, ["locked", "absent", "locked"]);
+
+        let request = kv::CheckTxnStatusRequest {
+            context: store.context.clone(),
+            primary_key: "b5".into(),
+            lock_ts: start + 2,
+            rollback_if_not_exist: true,
+            resolving_pessimistic_lock: true,
+            ..Default::default()
+        };
+        let status = store.client("ann").kv_check_txn_status(cx(), &request).await.expect("a response");
+        assert_eq!((status.action(), status.error), (kv::Action::LockNotExistDoNothing, None));
+        store.prewrite_part(bytes_of(&["b5"]), "b5", start + 2, LONG_TTL).await;
+    });
+}
+
+#[test]
+fn under_api_v1_a_primary_may_look_like_a_key_of_a_keyspace() {
+    run(async || {
+        let store = Store::start();
+        for keys in [["reports/1", "a1"], ["xml/1", "a2"]] {
+            let (start, commit) = (store.prewrite(&keys, LONG_TTL, false).await, store.site.timestamp().await);
+            assert_eq!(store.check_status(keys[0], start).await.lock_ttl, LONG_TTL);
+            assert_eq!(store.resolve("root", start, commit, &keys[..1]).await.error, None);
+            assert_eq!(store.check_status(keys[0], start).await.commit_version, commit);
+        }
+    });
+}
+
+#[test]
+fn a_log_backup_keeps_apart_transactions_with_the_same_start_timestamp() {
+    run(async || {
+        let store = Store::start();
+        let mut command = Command::new(binary());
+        command.args(["backup", "log", "start", "--flush-interval", "1s", "--pd", &store.site.cluster.pd]);
+        command.arg("--storage").arg(store.site.dir.path().join("log"));
+        let output = command.args(store.site.files("root").flags()).output().expect("the command runs");
+        assert!(output.status.success(), "{output:?}");
+
+        let start = store.site.timestamp().await;
+        // More locks than one scan returns.
+        let keys = (0..600).map(|number| format!("a{number:03}").into()).collect();
+        store.prewrite_part(keys, "a000", start, LONG_TTL).await;
+        store.prewrite_part(bytes_of(&["b1"]), "b1", start, LONG_TTL).await;
+        assert_eq!(store.resolve("ann", start, store.site.timestamp().await, &["a000"]).await.error, None);
+        let deadline = executor::now() + TIMEOUT;
+        while store.states(["a599"]).await != ["committed"] {
+            assert!(executor::now() < deadline, "the log backup resolves no locks");
+            executor::sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(store.states(["b1"]).await, ["locked"]);
+    });
+}
+
+#[test]
+fn a_resolve_without_keys_reaches_a_shared_lock_at_the_end_of_a_page() {
+    run(async || {
+        let store = Store::start();
+        let (context, start) = (store.context.clone(), store.old_timestamp().await);
+        // With them, the first holder of the shared lock is the last entry of a page.
+        let keys = (0..1023).map(|number| format!("a{number:04}").into()).collect();
+        store.prewrite_part(keys, "a0000", start, LONG_TTL).await;
+        for start_version in [start + 1, start + 2] {
+            let lock =
+                kv::Mutation { op: kv::Op::SharedPessimisticLock.into(), key: "az".into(), ..Default::default() };
+            let request = kv::PessimisticLockRequest {
+                context: context.clone(),
+                mutations: vec![lock],
+                primary_lock: "ap".into(),
+                start_version,
+                for_update_ts: start_version,
+                lock_ttl: LONG_TTL,
+                ..Default::default()
+            };
+            let response = store.client("ann").kv_pessimistic_lock(cx(), &request).await.expect("a response");
+            assert_eq!((response.region_error, response.errors), (None, Vec::new()));
+        }
+        let (start_version, for_update_ts) = (start + 2, u64::MAX);
+        let rollback =
+            kv::PessimisticRollbackRequest { context: context.clone(), start_version, for_update_ts, keys: Vec::new() };
+        store.client("ann").kv_pessimistic_rollback(cx(), &rollback).await.expect("a response");
+        let scan =
+            kv::ScanLockRequest { context, max_version: start_version, start_key: "az".into(), ..Default::default() };
+        let left = store.client("root").kv_scan_lock(cx(), &scan).await.expect("a response").locks;
+        assert_eq!(Vec::from_iter(left[0].shared_lock_infos.iter().map(|lock| lock.lock_version)), [start + 1]);
     });
 }
 
