@@ -98,9 +98,8 @@ impl Loader {
     fn flatten(&self, document: &Document, prefix: &str, table: &toml::Table, entries: &mut Vec<Setting>) {
         for (name, value) in table {
             let key = dotted(prefix, name);
-            let is_section = key == "security.authorization" || !security::is_unknown_section(&key);
             match value {
-                Value::Table(inner) if !self.known_keys.contains(&key) && is_section => {
+                Value::Table(inner) if !self.known_keys.contains(&key) && !security::is_unknown_section(&key) => {
                     self.flatten(document, &key, inner, entries);
                 }
                 _ => {
