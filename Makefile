@@ -206,8 +206,10 @@ core-holds: build
 ## One node at size. WHAT=data loads NUMBER (3) GB and updates them for MINUTES (0). WHAT=connections opens NUMBER
 ## (10000). WHAT=disk writes for MINUTES (3) to three disks of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
 ## For feeds and log backups: WHAT=changes, WHAT=idle-feeds on NUMBER (10000) regions, WHAT=catch-up on NUMBER (1) tables.
+## WHAT=encryption and WHAT=authorization compare go-ycsb's cost with and without them, in NUMBER rounds. They need Go.
 size-bench: build
-	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt PYTHONPATH=tests/python \
+	. scripts/env.sh && $(if $(filter encryption authorization,$(WHAT)),directory=$$(scripts/ycsb.sh build) && BASALT_YCSB=$$directory) \
+		BASALT_BIN=$(TARGET)/release/basalt PYTHONPATH=tests/python \
 		"$$(python_environment tests/python/requirements.txt)/bin/python" -B -m size_bench $(WHAT) $(if $(MINUTES),$(or $(NUMBER),$(error MINUTES needs NUMBER)),$(NUMBER)) $(MINUTES)
 
 ## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.

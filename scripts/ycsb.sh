@@ -5,6 +5,8 @@
 # With BASELINE, another server binary, it compares the two builds in workloads C, A and E instead. CASES then
 # selects among the go-ycsb cases of `basalt perf headline`, and arguments go to that command.
 #
+# `scripts/ycsb.sh build` only builds go-ycsb and go-ycsb-tls, and prints their directory.
+#
 # RECORDS, OPERATIONS and THREADS size the run. BASALT_BIN overrides the server binary.
 # BASALT_YCSB names a directory that has the program `go-ycsb` and its `workloads`; by default they are built into the cache.
 set -euo pipefail
@@ -28,9 +30,27 @@ fail() {
 
 build_ycsb() {
   CGO_ENABLED=0 nice go build -p 2 -buildvcs=false -ldflags "-s -w" -o go-ycsb ./cmd/go-ycsb
+  # go-ycsb has no TLS settings. Its transactional client follows client-go's global ones, which this variant sets.
+  cat >cmd/go-ycsb/tls.go <<'GO'
+package main
+
+import (
+	"os"
+
+	"github.com/tikv/client-go/v2/config"
+)
+
+func init() {
+	dir := os.Getenv("YCSB_CERTS")
+	config.UpdateGlobal(func(c *config.Config) {
+		c.Security = config.NewSecurity(dir+"/ca.pem", dir+"/ycsb.pem", dir+"/ycsb-key.pem", nil)
+	})
+}
+GO
+  CGO_ENABLED=0 nice go build -p 2 -buildvcs=false -ldflags "-s -w" -o go-ycsb-tls ./cmd/go-ycsb
   mkdir -p "$ycsb"
   cp -r workloads "$ycsb/"
-  mv go-ycsb "$ycsb/"
+  mv go-ycsb-tls go-ycsb "$ycsb/"
 }
 
 # Starts a cluster on free loopback ports, and sets `pd` to its address.
@@ -77,12 +97,16 @@ phase() {
   echo "ycsb: $kind $verb: $succeeded operations succeeded, $conflicts write conflicts"
 }
 
-if [ ! -x "$ycsb/go-ycsb" ]; then
+if [ ! -x "$ycsb/go-ycsb" ] || [[ ${1:-} == build && ! -x $ycsb/go-ycsb-tls ]]; then
   if ! use_go; then
     echo "ycsb: Go is needed to build go-ycsb (https://go.dev/dl)" >&2
     exit 1
   fi
-  step "build go-ycsb $version" with_go_module "github.com/pingcap/go-ycsb@$version" "$sum" build_ycsb
+  step "build go-ycsb $version" with_go_module "github.com/pingcap/go-ycsb@$version" "$sum" build_ycsb >&2
+fi
+if [ "${1:-}" = build ]; then
+  echo "$ycsb"
+  exit
 fi
 [ -n "${BASALT_BIN:-}" ] || build_basalt
 binary=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}
