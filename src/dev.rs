@@ -145,8 +145,7 @@ async fn start_pds(
         if args.allow_buffered {
             command.arg("--allow-buffered");
         }
-        command.args(config.tls().flags()).envs(config.encryption_variables());
-        command.env("BASALT_SECURITY__REDACT_INFO_LOG", format!("{:?}", config.redact_info_log));
+        command.args(config.tls().flags()).envs(config.security_variables()?);
         pds.push(launch(member_name(index), command, ports.len() > 1, children).await?);
     }
     Ok(pds)

@@ -10,7 +10,6 @@ use external_storage::KmsConfig;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::keys::KEYS;
 use super::{Config, parse_duration};
 
 const SECTION: &str = "security.encryption";
@@ -201,15 +200,11 @@ impl Config {
         Ok(())
     }
 
-    /// Returns the environment variables that give another process these settings.
-    pub fn encryption_variables(&self) -> Vec<(String, String)> {
-        let mut values = serde_json::json!(self);
-        for MasterKeyTable { name, kms, .. } in self.master_key_tables() {
-            values[format!("{SECTION}.{name}.aws.access-key")] = kms.access_key.into();
-            values[format!("{SECTION}.{name}.aws.secret-access-key")] = kms.secret_access_key.into();
-        }
-        let variable = |key: &str| format!("BASALT_{}", key.replace('.', "__").replace('-', "_").to_uppercase());
-        let keys = KEYS.iter().map(|key| key.name).filter(|key| key.starts_with(SECTION));
-        keys.filter_map(|key| Some((variable(key), values[key].as_str()?.to_owned()))).collect()
+    /// Returns the credentials that the configuration's JSON hides, by key.
+    pub(super) fn credentials(&self) -> impl Iterator<Item = (String, String)> {
+        self.master_key_tables().into_iter().flat_map(|MasterKeyTable { name, kms, .. }| {
+            let credentials = [("access-key", kms.access_key), ("secret-access-key", kms.secret_access_key)];
+            credentials.map(|(key, value)| (format!("{SECTION}.{name}.aws.{key}"), value))
+        })
     }
 }

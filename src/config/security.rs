@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use serde::de::Error as _;
 use serde::{Deserialize as _, Deserializer, Serializer};
+use serde_json::json;
 use toml::Value;
 
 use super::keys::KEYS;
-use super::spelling;
+use super::{Config, spelling};
 
 const MASTER_KEY_SECTIONS: [&str; 2] = ["security.encryption.master-key", "security.encryption.previous-master-key"];
 /// TiKV's KMS vendors other than AWS, each of which has a table in a master key.
@@ -46,6 +47,26 @@ pub(super) fn unknown(key: &str) -> anyhow::Error {
     let candidates: Vec<String> = keys.chain(sections()).map(str::to_owned).collect();
     let nearest = spelling::nearest(key, &candidates).unwrap_or_default();
     anyhow!("unknown key `{key}`, and security settings are never ignored; did you mean `{nearest}`?")
+}
+
+impl Config {
+    /// Returns the environment variables that give another process the security settings that are not the defaults.
+    ///
+    /// # Errors
+    /// An item of a list has a comma, which a variable cannot express.
+    pub fn security_variables(&self) -> Result<Vec<(String, String)>> {
+        let (mut values, defaults) = (json!(self), json!(Config::default()));
+        self.credentials().for_each(|(key, value)| values[key] = value.into());
+        let text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+        let variable = |key: &str| {
+            let items = values[key].as_array().map(|items| Vec::from_iter(items.iter().map(text)));
+            ensure!(!items.iter().flatten().any(|item| item.contains(',')), "a name in {key} has a comma; use another");
+            let name = format!("BASALT_{}", key.replace('.', "__").replace('-', "_").to_uppercase());
+            Ok((name, items.map_or_else(|| text(&values[key]), |items| items.join(","))))
+        };
+        let keys = KEYS.iter().map(|key| key.name);
+        keys.filter(|key| is_security_key(key) && values[key] != defaults[key]).map(variable).collect()
+    }
 }
 
 /// A log redaction mode: a boolean, `on`, `off` or `marker`.

@@ -367,8 +367,10 @@ fn the_environment_does_not_hide_an_unsupported_value_in_the_file() {
 }
 
 #[test]
-fn kms_credentials_reach_another_process_but_no_document() {
-    let text = "[security.encryption.master-key]\ntype = 'kms'\nkey-id = 'k'\n\
+fn security_settings_reach_another_process_and_credentials_no_document() {
+    let text = "[security]\nredact-info-log = true\n\
+                authorization = { mode = 'enforce', nodes = ['node'], admins = ['a', 'b'] }\n\
+                [security.encryption.master-key]\ntype = 'kms'\nkey-id = 'k'\n\
                 aws = { access-key = 'CREDENTIAL-1', secret-access-key = 'CREDENTIAL-2' }";
     let (config, _) = load(text).expect("valid");
     let errors = [text.replace("-2'", "-2"), text.replace("'CREDENTIAL-2'", "['CREDENTIAL-2']")];
@@ -376,7 +378,7 @@ fn kms_credentials_reach_another_process_but_no_document() {
     let shown =
         format!("{config:?} {:?} {} {} {errors:?}", sized(&config), config.to_json(&sized(&config)), config.info());
     assert!(!shown.contains("CREDENTIAL"), "{shown}");
-    let variables = config.encryption_variables();
+    let variables = config.security_variables().expect("no commas");
     let variables = Vec::from_iter(variables.iter().map(|(name, value)| (name.as_str(), value.as_str())));
     assert_eq!(load_with("", &variables).expect("valid").0, config);
 }
