@@ -29,7 +29,10 @@ impl EngineSource for RocksSource {
         self.options.disk_budget.clone()
     }
     fn encryption_usage(&self, data_dir: &Path) -> std::io::Result<Usage> {
-        self.scanner.lock().unwrap_or_else(PoisonError::into_inner).scan(data_dir, server::has_user_data)
+        self.scanner
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .scan(data_dir, |path| server::has_user_data(data_dir, path))
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);

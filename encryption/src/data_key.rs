@@ -5,9 +5,8 @@ use std::sync::Arc;
 use crate::cipher::{Cipher, IV_BYTES, Method};
 use crate::random;
 
-/// The random ID of a data key.
+/// The random ID of a data key. It is shown in decimal, which log redaction leaves alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
-#[display("{_0:016x}")]
 pub struct KeyId(pub u64);
 
 /// What is public about a data key.

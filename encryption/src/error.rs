@@ -39,6 +39,12 @@ pub enum KeyError {
         dir.display()
     )]
     Missing { dir: PathBuf },
+    #[error(
+        "the files data-keys and data-keys.copy of {} lack data key {id}, so they are outdated or from another \
+         directory; restore the newest copy",
+        dir.display()
+    )]
+    Outdated { dir: PathBuf, id: KeyId },
 }
 
 /// The reason why stored bytes cannot be decrypted.

@@ -3,6 +3,9 @@
 //! The two key files are replaced one after the other, and a new key is used only once both have it. After a crash in
 //! between, either file thus has every key in use. An intact file is never replaced unless it was decrypted, because it
 //! may have keys that the other lacks.
+//!
+//! A third file then records the new key's ID. It reveals outdated key files before a start has read or written any
+//! data, and so before they get a key that the right ones lack.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,7 +17,10 @@ use executor::Class;
 use crate::data_key::DataKey;
 use crate::key_file::{FORMAT, KeyFile};
 use crate::keys::{Shared, State};
-use crate::{Encryption, KEY_FILES, KeyError, MasterKey, Method, WrappingKey};
+use crate::{Encryption, KEY_FILES, KeyError, KeyId, MasterKey, Method, WrappingKey};
+
+/// The file with the ID of the last data key that may be in use.
+const NEWEST_KEY_FILE: &str = "newest-key-id";
 
 /// The longest time between two checks of the current key's age.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -23,9 +29,12 @@ impl Encryption {
     /// Reads the data keys of `dir`, if it has any. Changes no file. The caller must hold the directory's lock.
     ///
     /// # Errors
-    /// The directory has keys that the configured master keys cannot decrypt, or the master key is unusable.
+    /// The directory has keys that are missing or that the master keys cannot decrypt, or the master key is unusable.
     pub async fn load(&self, dir: &Path) -> Result<(), KeyError> {
-        let mut files = read_files(dir).await?;
+        let (mut files, newest) = (read_files(dir).await?, read_newest_id(dir).await);
+        if files.is_empty() && newest.is_some() {
+            return Err(KeyError::Missing { dir: dir.to_owned() });
+        }
         let Some(shared) = &self.0 else {
             return if files.is_empty() { Ok(()) } else { Err(KeyError::NoMasterKey { dir: dir.to_owned() }) };
         };
@@ -58,6 +67,10 @@ impl Encryption {
                 }
             }
         }
+        if let Some(id) = newest.filter(|id| !state.keys.iter().any(|key| key.info.id == *id)) {
+            return Err(KeyError::Outdated { dir: dir.to_owned(), id });
+        }
+        state.needs_repair |= newest != state.keys.last().map(|key| key.info.id);
         state.wrapping.take_if(|_| has_previous_key);
         shared.set_state(state);
         Ok(())
@@ -66,8 +79,8 @@ impl Encryption {
     /// Stores what the settings require before new data is written: a key for a new method, all keys under a new
     /// master key, or a damaged file. A new master key also gets a new data key, which no copy of the old files reveals.
     ///
-    /// A key that is merely old stays until [`rotate_periodically`](Self::rotate_periodically) runs. Outdated key files
-    /// have failed the start by then, so that they get no key that the right files lack.
+    /// A key that is merely old stays until [`rotate_periodically`](Self::rotate_periodically) runs, so that a full disk
+    /// does not fail the start.
     ///
     /// # Errors
     /// The master key is unusable, or the files cannot be written. No data is lost.
@@ -126,6 +139,17 @@ async fn read_files(dir: &Path) -> Result<Vec<KeyFile>, KeyError> {
     Ok(files)
 }
 
+/// Returns `None` if the file is missing or damaged. The key files are then trusted.
+async fn read_newest_id(dir: &Path) -> Option<KeyId> {
+    let bytes = executor::fs::read(dir.join(NEWEST_KEY_FILE)).await.ok()?;
+    let id = KeyId(u64::from_le_bytes(*bytes.first_chunk()?));
+    (bytes == encode_id(id)).then_some(id)
+}
+
+fn encode_id(KeyId(id): KeyId) -> Vec<u8> {
+    [&id.to_le_bytes()[..], &crc32c::crc32c(&id.to_le_bytes()).to_le_bytes()].concat()
+}
+
 /// Returns the file's wrapping key and its data keys.
 async fn decrypt(master_key: &Arc<dyn MasterKey>, file: &KeyFile) -> Result<(WrappingKey, Vec<Arc<DataKey>>), String> {
     let (master_key, ciphertext) = (master_key.clone(), file.kms_ciphertext.clone());
@@ -149,15 +173,17 @@ async fn add_key(shared: &Shared, dir: &Path, method: Method) -> Result<(), KeyE
     Ok(())
 }
 
-/// Writes both files, and only then makes `state` current.
+/// Writes all three files, and only then makes `state` current.
 async fn store(shared: &Shared, dir: &Path, state: State) -> Result<(), KeyError> {
     let wrapping = match state.wrapping {
         Some(wrapping) => wrapping,
         None => new_wrapping_key(&shared.settings.master_key).await?,
     };
     let bytes = KeyFile::encode(&state.keys, &wrapping);
-    for path in KEY_FILES.map(|name| dir.join(name)) {
-        let written = executor::fs::write_atomic(&path, &bytes).await;
+    let newest = encode_id(state.keys.last().expect("only a directory with keys has key files").info.id);
+    for (name, bytes) in [(KEY_FILES[0], &bytes), (KEY_FILES[1], &bytes), (NEWEST_KEY_FILE, &newest)] {
+        let path = dir.join(name);
+        let written = executor::fs::write_atomic(&path, bytes).await;
         written.map_err(|error| KeyError::Io { action: "write", path, error })?;
     }
     shared.set_state(State { keys: state.keys, wrapping: Some(wrapping), needs_repair: false });

@@ -22,14 +22,17 @@ pub struct UsageScanner {
 }
 
 impl UsageScanner {
-    /// Sums the files below `dir` whose path `counts`. A file with several links counts once. Blocks.
+    /// Sums the files below `dir`. It visits only the files and directories whose path `counts`. A file with several links counts once. Blocks.
     ///
     /// # Errors
     /// A directory or a header cannot be read. Files may be removed during the scan.
     pub fn scan(&mut self, dir: &Path, counts: impl Fn(&Path) -> bool) -> io::Result<Usage> {
         let (mut usage, mut found, mut pending) = (Usage::new(), BTreeMap::new(), vec![dir.to_owned()]);
         while let Some(path) = pending.pop() {
-            match self.visit(&path, &counts, &mut pending) {
+            if path != dir && !counts(&path) {
+                continue;
+            }
+            match self.visit(&path, &mut pending) {
                 Ok(Some((version, key, bytes))) if found.insert(version, key).is_none() => {
                     *usage.entry(key).or_default() += bytes;
                 }
@@ -42,17 +45,12 @@ impl UsageScanner {
     }
 
     /// Queues the entries of a directory, or describes a file.
-    fn visit(
-        &self,
-        path: &Path,
-        counts: impl Fn(&Path) -> bool,
-        pending: &mut Vec<PathBuf>,
-    ) -> io::Result<Option<(Version, Option<KeyId>, u64)>> {
+    fn visit(&self, path: &Path, pending: &mut Vec<PathBuf>) -> io::Result<Option<(Version, Option<KeyId>, u64)>> {
         let metadata = fs::metadata(path)?;
         if metadata.is_dir() {
             fs::read_dir(path)?.try_for_each(|entry| entry.map(|entry| pending.push(entry.path())))?;
         }
-        if !metadata.is_file() || metadata.len() == 0 || !counts(path) {
+        if !metadata.is_file() || metadata.len() == 0 {
             return Ok(None);
         }
         let version = (metadata.ino(), metadata.mtime(), metadata.mtime_nsec());

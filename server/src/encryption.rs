@@ -63,11 +63,15 @@ pub(crate) async fn load_keys(data_dir: &Path, encryption: &Encryption) -> Resul
 pub(crate) async fn run(node: Arc<Node>) {
     let (encryption, dir) = (node.config.encryption(), &node.config.data_dir);
     let scan = async {
+        let mut has_warned = false;
         while encryption.has_keys() {
             let (started, source, dir) = (executor::now(), node.source.clone(), dir.clone());
             let usage = executor::blocking(Class::Background, move || source.encryption_usage(&dir)).await;
-            let usage =
-                usage.inspect_err(|error| tracing::debug!(%error, "failed to sum the files by their data keys"));
+            if let Err(error) = &usage
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                tracing::warn!(%error, "failed to sum the files by their data keys; the size of plain text is unknown");
+            }
             *node.encryption_usage.lock().unwrap_or_else(PoisonError::into_inner) = usage.ok();
             executor::sleep(SCAN_INTERVAL.max(executor::now().since(started) * SCAN_PAUSE_FACTOR)).await;
         }
@@ -93,12 +97,33 @@ pub(crate) fn report(node: &Node, host: &CoreHost) -> EncryptionReport {
     }
 }
 
-/// Returns whether the file at `path` may hold keys or values, and is encrypted as a whole if at all.
-pub fn has_user_data(path: &Path) -> bool {
+/// Returns whether `path` is a file that may hold keys or values and is encrypted as a whole if at all, or a directory
+/// that leads to one. Others, such as `lost+found`, may be unreadable.
+pub fn has_user_data(data_dir: &Path, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    match path.parent().and_then(Path::file_name).and_then(|dir| dir.to_str()) {
+    // The data directory itself may have any name.
+    let dir = path.parent().filter(|dir| *dir != data_dir).and_then(Path::file_name);
+    match dir.and_then(|dir| dir.to_str()) {
         Some("engine") => name.ends_with(".sst") || name.starts_with("MANIFEST-") || name.starts_with("gc-horizons"),
         Some("snap" | "import") => true,
-        _ => name.starts_with(crate::node::destroyed::FILE),
+        _ => {
+            ["engine", "snap", "import"].contains(&&*name)
+                || name.starts_with("shard-")
+                || name.starts_with(crate::node::destroyed::FILE)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scan_enters_only_the_directories_of_the_node() {
+        let counts = |path: &str| has_user_data(Path::new("/import"), &Path::new("/import").join(path));
+        let counted =
+            ["shard-000", "shard-000/engine", "shard-000/engine/000007.sst", "shard-000/snap/1.write", "import/1.sst"];
+        assert!(counted.into_iter().all(counts));
+        assert!(!["lost+found", "reserve", "shard-000/log", "shard-000/engine/OPTIONS-000007"].into_iter().any(counts));
     }
 }

@@ -162,6 +162,8 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
             start_timestamp: 0,
         },
     };
+    // A start that the checks above refuse must not leave the directory in need of a master key.
+    config.encryption().activate(&config.data_dir).await?;
     let started = ident.for_next_start(cores, executor::unix_time().seconds());
     let started = if config.encryption().has_keys() { started.encrypted() } else { started };
     match started.store(&config.data_dir).await {

@@ -229,8 +229,11 @@ def test_existing_data_is_encrypted_while_starts_are_killed(tmp_path):
 
 def test_a_wrong_or_missing_key_stops_the_start_and_changes_no_file(tmp_path):
     secrets, right, wrong = Secrets(), key_file(tmp_path, "right"), key_file(tmp_path, "wrong")
+    with running(tmp_path, settings("aes128-ctr", right)):
+        outdated = {path: path.read_bytes() for path in tmp_path.glob("*/data-keys*")}
     with running(tmp_path, settings(key=right)) as cluster:
         secrets.write(cluster)
+        newest = Ctl(cluster.pd_address).json("encryption")["stores"][0]["keys"][-1]["id"]
     assert_refused(tmp_path, settings(key=wrong), "master-key: another key has encrypted them")
     assert_refused(tmp_path, settings(key=wrong, previous=wrong), "previous-master-key: another key")
     assert_refused(tmp_path, settings(key=key_file(tmp_path, "short", "ab")), "64 hexadecimal digits")
@@ -238,6 +241,13 @@ def test_a_wrong_or_missing_key_stops_the_start_and_changes_no_file(tmp_path):
     assert_refused(tmp_path, "", "no master key is configured")
     saved = {path: path.read_bytes() for path in tmp_path.glob("*/data-keys*")}
     for path in saved:
+        path.unlink()
+    assert_refused(tmp_path, settings(key=right), "data-keys and data-keys.copy are missing")
+    for path, content in outdated.items():
+        path.write_bytes(content)
+    assert_refused(tmp_path, settings("sm4-ctr", wrong, right), f"lack data key {newest}, so", ["node"])
+    assert_refused(tmp_path, settings("sm4-ctr", wrong, right), "so they are outdated", ["pd"])
+    for path in [*outdated, *tmp_path.glob("*/newest-key-id")]:
         path.unlink()
     assert_refused(tmp_path, settings(key=right), "data-keys and data-keys.copy are missing", ["node"])
     assert_refused(tmp_path, settings(key=right), "is not in data-keys", ["pd"])
@@ -248,6 +258,30 @@ def test_a_wrong_or_missing_key_stops_the_start_and_changes_no_file(tmp_path):
     (tmp_path / "check.toml").write_text(settings(key=key_file(tmp_path, "short")))
     command = [binary(), "serve", "--config-check", "--config", tmp_path / "check.toml"]
     assert "64 hexadecimal digits" in subprocess.run(command, capture_output=True, text=True, check=False).stderr
+
+
+def test_a_start_that_is_refused_for_another_reason_creates_no_keys(tmp_path):
+    with running(tmp_path, ""):
+        pass
+    with ExitStack() as stack:
+        config = settings(key=key_file(tmp_path, "master")) + "storage.api-version = 2\n"
+        assert launch(stack, tmp_path, config, launch(stack, tmp_path, "").ready()["address"]).process.wait(60) != 0
+    assert "storage.api-version: the data was written as" in (tmp_path / "node.log").read_text()
+    assert list(tmp_path.rglob("data-keys*")) == []
+
+
+def test_a_log_that_is_mostly_unflushed_is_encrypted_without_further_writes(tmp_path):
+    secrets = Secrets()
+    with running(tmp_path, settings("plaintext")) as cluster:
+        for _ in range(2):
+            pairs = secrets.pairs(b"%d" % len(secrets.written), 400)
+            start, mutations = cluster.timestamps(1), [put(key, value) for key, value in pairs.items()]
+            assert not ask(cluster, min(pairs), prewrite(start, *mutations, try_one_pc=True)).errors
+            secrets.written |= pairs
+    with running(tmp_path, settings(key=key_file(tmp_path, "master"))) as cluster:
+        wait_until_encrypted(cluster)
+        secrets.assert_whole(cluster)
+        assert secrets.leaks(tmp_path) == []
 
 
 def test_master_keys_rotate_into_within_and_out_of_a_kms(tmp_path):

@@ -169,6 +169,22 @@ fn one_damaged_file_is_restored_and_two_are_no_wrong_key() {
 }
 
 #[test]
+fn two_outdated_or_missing_files_are_refused_before_they_get_a_key() {
+    let (machine, config) = (Machine::new(0), (Method::Aes256Ctr, 1, None));
+    machine.start(config);
+    machine.sim.run_for(PERIOD / 2);
+    let outdated = machine.files()[0].clone().expect("a file");
+    machine.sim.run_for(2 * PERIOD);
+    machine.sim.kill(machine.node);
+    (0..2).for_each(|index| {
+        machine.run(executor::fs::write_atomic_owned(key_file(index), outdated.clone())).expect("written")
+    });
+    assert!(matches!(machine.load((Method::Sm4Ctr, 2, Some(1))), Err(KeyError::Outdated { .. })));
+    (0..2).for_each(|index| machine.run(executor::fs::remove_file(key_file(index))).expect("removed"));
+    assert!(matches!(machine.load(config), Err(KeyError::Missing { .. })));
+}
+
+#[test]
 fn an_outdated_file_never_replaces_a_newer_one() {
     let machine = Machine::new(0);
     machine.serve((Method::Aes256Ctr, 1, None));

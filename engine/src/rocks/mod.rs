@@ -31,7 +31,7 @@ mod sst_stream;
 mod throttle;
 mod versions_range;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -86,8 +86,8 @@ struct Shared {
     links: AtomicU64,
     /// Running recompressions, which RocksDB does not count as compactions.
     recompressions: AtomicU64,
-    /// The live SSTs that are known to be encrypted, by number.
-    encrypted_ssts: Mutex<BTreeSet<u64>>,
+    /// Whether each live SST is encrypted, by number.
+    encrypted_ssts: Mutex<BTreeMap<u64, bool>>,
     closed: AtomicBool,
     corruption: Arc<CorruptionReports>,
     path: PathBuf,

@@ -83,14 +83,13 @@ impl RocksEngine {
         let (before, mut plain) = (std::mem::take(&mut *known), Vec::new());
         for cf in Cf::ALL {
             for ListedSst { number, bytes, reads, level, is_zstd } in self.list_ssts(cf) {
-                let is_encrypted =
-                    || FileReader::open(&self.sst_path(number), self.encryption()).map(|file| file.is_encrypted());
+                let open = || FileReader::open(&self.sst_path(number), self.encryption()).ok();
                 // A file that cannot be opened is obsolete, or is left to the scrub.
-                match if before.contains(&number) { Ok(true) } else { is_encrypted() } {
-                    Ok(true) => drop(known.insert(number)),
-                    Ok(false) => plain.push(SstUsage { cf, number, level, bytes, reads, is_zstd }),
-                    Err(_) => {}
-                }
+                let Some(is_encrypted) = before.get(&number).copied().or_else(|| Some(open()?.is_encrypted())) else {
+                    continue;
+                };
+                known.insert(number, is_encrypted);
+                plain.extend((!is_encrypted).then_some(SstUsage { cf, number, level, bytes, reads, is_zstd }));
             }
         }
         plain

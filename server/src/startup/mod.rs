@@ -178,7 +178,6 @@ async fn start_shards(
     from_cores: &mut MailboxReceiver<FromCore>,
     pd: PdClient,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    node.config.encryption().activate(&node.config.data_dir).await?;
     let (ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
     if ident.is_upgraded() {
         coordinator.addresses.exclude_old_releases();

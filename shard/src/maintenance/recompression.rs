@@ -42,7 +42,7 @@ pub(crate) async fn run_recompression(shard: Rc<Shard>) {
 /// Returns false if the rewrite cannot start before `deadline`.
 async fn try_rewrite(shard: &Shard, sst: SstUsage, deadline: Instant) -> bool {
     let (ctx, mut start) = (&shard.ctx, executor::now());
-    let pause_end = || Instant(ctx.resources.recompression_pause_end.load(Ordering::Acquire));
+    let pause_end = || Instant(ctx.resources.rewrite_pause_end.load(Ordering::Acquire));
     let _permit = loop {
         start = start.max(pause_end());
         if start >= deadline || !shard.run_state.sleep_while_open(Background::Recompression, start).await {
@@ -72,7 +72,7 @@ async fn try_rewrite(shard: &Shard, sst: SstUsage, deadline: Instant) -> bool {
         Err(error) => tracing::warn!(shard = ctx.id.0, file = sst.number, %error, "failed to recompress an SST"),
     }
     let now = executor::now();
-    ctx.resources.recompression_pause_end.fetch_max((now + now.since(start) * PAUSE_FACTOR).0, Ordering::Release);
+    ctx.resources.rewrite_pause_end.fetch_max((now + now.since(start) * PAUSE_FACTOR).0, Ordering::Release);
     true
 }
 

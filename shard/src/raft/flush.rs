@@ -158,7 +158,7 @@ impl Flusher {
         let limit = if self.is_staggered { limit } else { first_flush_bytes(limit, ctx.id) };
         let is_over_limit = log.raft_log().unflushed_bytes() >= limit;
         self.is_staggered = is_over_limit || (self.is_staggered && !is_old);
-        if is_over_limit || is_old || !self.waiting.is_empty() || self.retry_at.is_some() {
+        if is_over_limit || is_old || log.pins_plain_files() || !self.waiting.is_empty() || self.retry_at.is_some() {
             return Some(FlushReason::Log);
         }
         let bytes = ctx.engine.memtable_bytes();

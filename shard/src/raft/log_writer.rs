@@ -45,6 +45,8 @@ pub(crate) struct LogWriter {
     delays: RefCell<(LogDelays, Instant)>,
     /// The log's part of the node's plain text; `None` on a node without data keys.
     plain_bytes: Option<u64>,
+    /// Plain files from before encryption was turned on have unflushed records, and no flush has started.
+    pins_plain_files: Cell<bool>,
 }
 
 impl LogWriter {
@@ -54,8 +56,10 @@ impl LogWriter {
         let (written_at, maintained_at, maintenance, short_of_space_until) = Default::default();
         let plain_bytes = log.encryption().has_keys().then(|| log.plain_bytes());
         shard.ctx.resources.storage.update_plain_log_bytes(0, plain_bytes.unwrap_or(0));
+        let pins_plain_files = log.encryption().is_enabled() && plain_bytes > Some(0) && log.unflushed_bytes() > 0;
         LogWriter {
             plain_bytes,
+            pins_plain_files: Cell::new(pins_plain_files),
             shard,
             log: Rc::new(log),
             written_at,
@@ -84,6 +88,12 @@ impl LogWriter {
     /// Records that a flush of all applied entries has started.
     pub(crate) fn on_flush_started(&self) {
         self.unflushed_since.set(None);
+        self.pins_plain_files.set(false);
+    }
+
+    /// Returns whether a flush would let the log drop files that should have been encrypted.
+    pub(crate) fn pins_plain_files(&self) -> bool {
+        self.pins_plain_files.get()
     }
 
     /// Lets maintenance run at once, because a flush has left segments to free.

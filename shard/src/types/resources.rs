@@ -46,8 +46,8 @@ pub struct NodeResources {
     pub gc_stops: AtomicU64,
     /// The same limit for size scans. They take a whole region at once, behind which GC must not queue.
     pub(crate) size_scan_io: TokenBucket,
-    /// When the next SST may be recompressed, as the nanoseconds of an instant.
-    pub(crate) recompression_pause_end: AtomicU64,
+    /// When the next SST may be recompressed or encrypted, as the nanoseconds of an instant.
+    pub(crate) rewrite_pause_end: AtomicU64,
     /// The CPU limit for TiDB's background tasks.
     pub background: Arc<BackgroundLimit>,
     /// Bytes used by in-memory pessimistic locks.
@@ -106,7 +106,7 @@ impl NodeResources {
             slow_request_nanos: AtomicU64::new(u64::MAX),
             disk_budget,
             snapshot_io,
-            recompression_pause_end: AtomicU64::new(0),
+            rewrite_pause_end: AtomicU64::new(0),
             size_scan_io: TokenBucket::new(gc_io.rate(), gc_io.rate() / 10),
             gc_io,
             gc_backlog: GcBacklog::default(),
