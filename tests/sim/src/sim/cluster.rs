@@ -90,10 +90,15 @@ pub struct Cluster {
 impl Cluster {
     /// Creates the cluster for `seed` without starting it.
     pub fn new(seed: u64, plan: Plan) -> Cluster {
+        Cluster::with_hardware(seed, plan, SimConfig::default())
+    }
+
+    /// Like [`Cluster::new`], but a run without faults gets the network and the disks of `healthy`.
+    pub(super) fn with_hardware(seed: u64, plan: Plan, healthy: SimConfig) -> Cluster {
         let mut prng = Prng::new(seed);
         let is_fault_free = plan.focus == Focus::FaultFree;
         let sim_seed = prng.next_u64();
-        let sim = if is_fault_free { SimConfig::default() } else { SimConfig::arbitrary(&mut prng) };
+        let sim = if is_fault_free { healthy } else { SimConfig::arbitrary(&mut prng) };
         let sim = Sim::new(sim_seed, sim);
         let keys =
             |machine: usize| MachineKeys::new(plan.has(Feature::Encryption), base::hash::fold(seed, machine as u64));

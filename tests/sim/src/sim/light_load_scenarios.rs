@@ -3,15 +3,28 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use executor::sim::{Delay, Link, SimConfig};
 use shard::InjectedBug;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::hibernation_scenarios::SETTLE;
+use super::{Focus, Plan};
 use crate::client::{CallResult, Client};
 
 const REQUESTS: u64 = 30;
 
 impl Cluster {
+    /// Returns three nodes whose links, disks and thread pools take a microsecond.
+    ///
+    /// Each tick within a write adds a round of heartbeats, so an exact count of messages needs writes that short.
+    pub fn three_instant_nodes(seed: u64) -> Cluster {
+        let link = Link { latency: Duration::from_micros(1), jitter: Duration::ZERO, reset_rate: 0.0 };
+        let delay = Delay::micros(1, 1);
+        let hardware =
+            SimConfig { link, disk: delay, disk_sync: delay, pool: delay, wake: delay, ..SimConfig::default() };
+        Cluster::with_hardware(seed, Plan { nodes: 3, focus: Focus::FaultFree, ..Plan::default() }, hardware)
+    }
+
     /// Returns by how much `work` raises the shard metrics `names`.
     fn rise<const N: usize>(&self, names: [&str; N], work: impl FnOnce()) -> [u64; N] {
         let before = names.map(|name| self.shard_metric(name));

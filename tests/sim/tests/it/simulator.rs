@@ -355,7 +355,7 @@ fn hibernating_leader_that_receives_nothing_is_replaced() {
 
 #[test]
 fn a_hibernating_region_reads_without_messages_and_writes_with_eight() {
-    (0..4).for_each(|seed| three_quiet_nodes(seed).use_hibernating_region(1 + seed as usize));
+    (0..24).for_each(|seed| Cluster::three_instant_nodes(seed).use_hibernating_region(1 + seed as usize % 4));
 }
 
 #[test]
