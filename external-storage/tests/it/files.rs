@@ -131,7 +131,7 @@ fn the_keystream_is_that_of_nist_sp_800_38a() {
     let mut data = bytes("6bc1bee22e409f96e93d7e117393172aae2d8a571e03ac9c9eb76fac45af8e51");
     aes.apply(&bytes("f0f1f2f3f4f5f6f7f8f9fafbfcfdfeff"), &mut data).expect("a valid IV");
     assert_eq!(hex::encode(&data), "874d6191b620e3261bef6864990db6ce9806f66b7970fdff8617187bb9fffdff");
-    assert_eq!(format!("{aes:?}"), "Cipher(aes128-ctr)");
+    assert_eq!(format!("{aes:?}"), "Cipher(Cipher)", "nothing of the key is shown");
     assert!(aes.apply(b"short", &mut data).is_err());
     for (method, key_bytes) in [(Aes128Ctr, 32), (Aes256Ctr, 0), (Sm4Ctr, 16), (Unknown, 16)] {
         assert_eq!(cipher(method, random_bytes(key_bytes)).err(), Some(ErrorKind::Invalid), "{method:?}");

@@ -81,7 +81,11 @@ fn unsupported_security_settings_prevent_startup() {
     let data_dir = basalt_wire::process::config_file(dir.path(), "").join("data");
     for role in [&["serve", "--pd", "127.0.0.1:0"][..], &["pd"], &["dev"]] {
         for (name, value, expected) in [
-            ("BASALT_SECURITY__ENCRYPTION__DATA_ENCRYPTION_METHOD", "aes256-ctr", "encryption at rest"),
+            (
+                "BASALT_SECURITY__ENCRYPTION__DATA_ENCRYPTION_METHOD",
+                "aes256-ctr",
+                "needs security.encryption.master-key",
+            ),
             ("BASALT_SECURITY__CERT_ALOWED_CN", "pd", "`security.cert-allowed-cn`?"),
             ("BASALT_SECURITY_CA_PATH", "ca.pem", "`security.ca-path`?"),
         ] {
