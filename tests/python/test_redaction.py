@@ -94,9 +94,9 @@ def use_keys(cluster, key, value):
 
 def use_credentials(cluster, key, s3, cipher_key, password):
     storage, cipher = {"s3": s3}, {"cipher_type": encryptionpb.AES128_CTR, "cipher_key": cipher_key}
-    assert "403" in back_up(
-        cluster, key, start_key=key, end_key=key + b"2", storage_backend=storage, cipher_info=cipher
-    )
+    fields = {"start_key": key, "end_key": key + b"2", "storage_backend": storage, "cipher_info": cipher}
+    # A store omits the regions that it does not lead, such as a new one before its election. Clients then ask again.
+    wait_for("the storage's refusal", lambda: "403" in back_up(cluster, key, **fields))
     client = cluster.client(key)
     importer, meta = ImportStub(client.store.channel), {"name": "log", "cf": "write"}
     request = sst.ApplyRequest(meta=meta, storage_backend=storage, cipher_info=cipher)
