@@ -40,7 +40,7 @@ pub enum KeyError {
     )]
     Missing { dir: PathBuf },
     #[error(
-        "the files data-keys and data-keys.copy of {} lack data key {id}, so they are outdated or from another \
+        "the files data-keys and data-keys.copy of {} lack data key ID {id}, so they are outdated or from another \
          directory; restore the newest copy",
         dir.display()
     )]
@@ -51,7 +51,7 @@ pub enum KeyError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecryptError {
     /// The data is intact, and must not be repaired or discarded.
-    #[error("data key {0} is not in data-keys; restore the newest data-keys of this directory")]
+    #[error("data key ID {0} is not in data-keys; restore the newest data-keys of this directory")]
     UnknownKey(KeyId),
     /// The header or the trailer is damaged.
     #[error("the encryption header is corrupt")]

@@ -245,9 +245,7 @@ def test_a_wrong_or_missing_key_stops_the_start_and_changes_no_file(tmp_path):
     assert_refused(tmp_path, settings(key=right), "data-keys and data-keys.copy are missing")
     for path, content in outdated.items():
         path.write_bytes(content)
-    # Redaction takes the ID for a user's key, if it has an even number of digits.
-    unredacted = settings("sm4-ctr", wrong, right).replace("redact-info-log = true", "redact-info-log = false")
-    assert_refused(tmp_path, unredacted, f"lack data key {newest}, so", ["node"])
+    assert_refused(tmp_path, settings("sm4-ctr", wrong, right), f"lack data key ID {newest}, so", ["node"])
     assert_refused(tmp_path, settings("sm4-ctr", wrong, right), "so they are outdated")
     for path in [*outdated, *tmp_path.glob("*/newest-key-id")]:
         path.unlink()
