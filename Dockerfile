@@ -3,8 +3,7 @@ FROM rust:1.95-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends clang libclang-dev
 WORKDIR /source
 COPY . .
-RUN if [ "$(uname -m)" = x86_64 ]; then export RUSTFLAGS="-Ctarget-cpu=x86-64-v2 -Ctarget-feature=+pclmulqdq"; fi \
-    && cargo install --locked --path . --profile dist --root /install
+RUN RUSTFLAGS="$(scripts/cpu-flags.sh)" cargo install --locked --path . --profile dist --root /install
 
 FROM debian:bookworm-slim
 # The certificates are for backups to S3.

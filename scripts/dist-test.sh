@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs a cluster from each product of `make dist`: the package, the tarball and the binary that cargo has installed. The
-# README's program, which uses the tikv-client crate, then writes to it. Needs root.
+# README's program, which uses the tikv-client crate, then writes to it. The tarball also runs on the oldest supported
+# glibc, unless BASALT_GLIBC=system. Needs root.
 #
 # Each run has private mount, network and PID namespaces. They hide the checkout and all build directories, keep the
 # package's files off this machine, and leave the default ports free.
@@ -77,7 +78,7 @@ test_package() {
 }
 
 # The steps of docs/deployment.md.
-test_tarball() {
+install_tarball() {
   tar -xf "$work"/*.tar.gz -C "$work/$product" --strip-components=1
   cd "$work/$product"
   install bin/basalt /usr/local/bin
@@ -86,6 +87,22 @@ test_tarball() {
   useradd --system --user-group --home-dir /var/lib/basalt basalt
   # systemd's StateDirectory.
   install -d -o basalt -g basalt /var/lib/basalt
+}
+
+test_tarball() {
+  install_tarball
+  run_units /etc/systemd/system
+}
+
+test_oldest_glibc() {
+  local glibc=/usr/local/glibc
+  install_tarball
+  cp -r "$work/glibc" "$glibc"
+  mv /usr/local/bin/basalt "$glibc"
+  printf '#!/bin/sh\nexec %s --library-path %s %s "$@"\n' "$glibc"/ld-linux* "$glibc" "$glibc/basalt" >/usr/local/bin/basalt
+  chmod +x /usr/local/bin/basalt
+  ! "$glibc"/ld-linux* --library-path "$glibc" --list "$glibc/basalt" | grep -F '=>' | grep -vF "=> $glibc/" ||
+    fail "the binary loads a library of this machine"
   run_units /etc/systemd/system
 }
 
@@ -106,6 +123,7 @@ fi
 
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
+. scripts/portable.sh
 [ "$(id -u)" -eq 0 ] || { echo "dist-test: run as root, which the namespaces need" >&2; exit 1; }
 [ -f "$BASALT_TARGET_DIR/dist/SHA256SUMS" ] || { echo "dist-test: run \`make dist\` first" >&2; exit 1; }
 scripts/deps.sh dist-test
@@ -115,10 +133,17 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cp -r "$BASALT_TARGET_DIR/dist/"* scripts/dist-test.sh "$work"
 cp "$BASALT_TARGET_DIR/release/examples/first_session" "$work/client"
-for product in package tarball cargo; do
+products=(package tarball cargo)
+if [ "${BASALT_GLIBC:-oldest}" != system ]; then
+  toolchain=$(portable_toolchain)
+  mkdir "$work/glibc"
+  cp "$toolchain"/*/sysroot/lib64/{ld-linux*,lib{c,m,dl,rt,pthread,util,resolv,nss_files,nss_dns}}.so.? "$work/glibc"
+  products+=(oldest_glibc)
+fi
+for product in "${products[@]}"; do
   step "$product" timeout 300 unshare --mount --net --pid --fork --kill-child --mount-proc \
     env -i PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     "$work/dist-test.sh" --inside "$work" "$product" \
     "$BASALT_TARGET_DIR" "$BASALT_ROOT" "$BASALT_CACHE" "${CARGO_HOME:-$HOME/.cargo}"
 done
-echo "dist-test: 3 passed, 0 failed"
+echo "dist-test: ${#products[@]} passed, 0 failed"

@@ -2,15 +2,18 @@
 # Builds a tarball and a Debian package of the last commit into target/dist. The binary comes from `cargo install`, with
 # link-time and profile-guided optimization. RocksDB is compiled in, so it depends on nothing in the checkout or the cache.
 #
-# BASALT_PGO=off builds once, without a profile.
+# BASALT_PGO=off builds once, without a profile. BASALT_GLIBC=system builds for this machine's glibc and libstdc++.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export BASALT_ROCKSDB=source
 . scripts/lib.sh
+. scripts/portable.sh
 scripts/deps.sh dist
 
 pgo=${BASALT_PGO:-on}
 [[ $pgo =~ ^(on|off)$ ]] || { echo "dist: BASALT_PGO is '$pgo'; use on or off" >&2; exit 1; }
+glibc=${BASALT_GLIBC:-oldest}
+[[ $glibc =~ ^(oldest|system)$ ]] || { echo "dist: BASALT_GLIBC is '$glibc'; use oldest or system" >&2; exit 1; }
 commit=$(git rev-parse HEAD)
 [ -z "$(git status --porcelain)" ] || echo "dist: uncommitted changes are left out" >&2
 SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
@@ -25,9 +28,9 @@ git archive "$commit" | tar -x -C "$work/source"
 
 # install_binary [FLAG]: builds the binary, and passes FLAG to rustc for the workspace's crates.
 install_binary() (
-  # RocksDB computes checksums in software unless it is compiled for these instructions.
-  [ "$(uname -m)" != x86_64 ] || export RUSTFLAGS="${RUSTFLAGS:-} -Ctarget-cpu=x86-64-v2 -Ctarget-feature=+pclmulqdq"
-  export CARGO_BUILD_BUILD_DIR=$BASALT_CACHE/dist CARGO_TARGET_DIR=$BASALT_CACHE/dist
+  [ "$glibc" = system ] || use_portable_toolchain
+  RUSTFLAGS="${RUSTFLAGS:-} $(scripts/cpu-flags.sh)"
+  export RUSTFLAGS CARGO_BUILD_BUILD_DIR=$BASALT_CACHE/dist CARGO_TARGET_DIR=$BASALT_CACHE/dist
   export RUSTC_WORKSPACE_WRAPPER=$BASALT_ROOT/scripts/pgo-rustc.sh BASALT_PGO_FLAG=${1:-}
   # Cargo notices neither another flag nor another commit, whose files may be older than the last build.
   cargo clean --quiet --locked --workspace --profile dist --manifest-path "$work/source/Cargo.toml"
@@ -68,6 +71,7 @@ add_documents() (
   cd "$work/source"
   cp -r README.md CHANGELOG.md LICENSE docs monitoring "$1"
   {
+    [ "$glibc" = system ] || echo "The binary contains libstdc++ and libgcc (GPL-3.0 with the GCC Runtime Library Exception)."
     echo "The binary contains RocksDB (Apache-2.0), LZ4, Snappy and Zstandard (BSD), uPlot (MIT), and these crates:"
     cargo tree --locked --package basalt --edges normal,no-proc-macro --prefix none --format '{p} {l}' |
       sed -e '/ (\//d' -e 's/ (\*)$//' | sort -u
@@ -105,6 +109,7 @@ make_package() (
 # A failed build must not leave its instrumented binary beside older packages.
 rm -f "$out"/{*.tar.gz,*.deb,SHA256SUMS}
 if [ "$pgo" = on ]; then install_with_profile; else step "build" install_binary; fi
+[ "$glibc" = system ] || check_portable "$binary"
 release=$("$binary" --version | awk 'NR == 1 { print $2 }')
 version=$release+git$(date -u -d "@$SOURCE_DATE_EPOCH" +%Y%m%d%H%M%S).${commit:0:8}
 step "tarball" make_tarball

@@ -9,7 +9,7 @@ find_conda() {
   type -P micromamba || type -P mamba || type -P conda
 }
 
-# conda_install NAME VERSION: installs a conda-forge package into $BASALT_CACHE/NAME-VERSION, unless it is there already.
+# conda_install NAME VERSION [PACKAGE...]: installs conda-forge packages into $BASALT_CACHE/NAME-VERSION, unless that exists.
 conda_install() (
   prefix=$BASALT_CACHE/$1-$2
   exec 9>"$prefix.lock" && flock 9 || exit
@@ -17,7 +17,7 @@ conda_install() (
   conda=$(find_conda) || exit
   echo "basalt: installing $1 $2 from conda-forge" >&2
   rm -rf "$prefix"
-  "$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$1==$2" >"$prefix.log" 2>&1 &&
+  "$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge "$1==$2" "${@:3}" >"$prefix.log" 2>&1 &&
     touch "$prefix/complete"
 )
 
