@@ -30,7 +30,7 @@ mod types;
 
 pub use backend::sim;
 pub use facade::blocking::{blocking, blocking_read, blocking_scan};
-pub use facade::current::{core, cores, io_kind, metrics, resident_bytes, with_rng};
+pub use facade::current::{core, cores, describe_io, io_kind, metrics, resident_bytes, with_rng};
 pub use facade::dns::lookup_host;
 pub use facade::logfile::{LogFile, LogOp};
 pub use facade::page_cache::FileRange;

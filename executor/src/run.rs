@@ -7,8 +7,8 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -23,9 +23,8 @@ use crate::runtime::context::Core;
 use crate::runtime::registry::Registry;
 use crate::system::panic::{ABORT_ON_PANIC, abort_on_panic};
 use crate::system::probe::{self, PreflightError, Selected};
-use crate::system::ring_setup::RingMode;
 use crate::system::{affinity, clock};
-use crate::types::{Class, CoreMetrics, CoresConfig, IoChoice, IoKind, LocalFuture};
+use crate::types::{Class, CoreMetrics, CoresConfig, IoChoice, LocalFuture};
 
 /// A failure to start the cores. No core has run any task.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +60,7 @@ pub fn run_cores(
     }
     let io = probe::select(config.io)?;
     abort_on_panic();
-    let main = Arc::new(main);
+    let main: SharedMain = Arc::new(main);
     let node = Node::start(&config, true)?;
     tracing::info!(
         cores = config.cores,
@@ -72,40 +71,7 @@ pub fn run_cores(
         "starting cores"
     );
     launch::log_limits(io.kind, config.cores);
-    let mut threads = Vec::new();
-    let (report, reports) = channel();
-    let mut started = Ok(());
-    let mut start_senders = Vec::new();
-    for number in 0..config.cores {
-        let (start_sender, start_signal) = channel();
-        let core_thread = node.core_thread(&config, &io, number, report.clone(), start_signal);
-        let main = Arc::clone(&main);
-        let id = core_thread.id;
-        let thread = std::thread::Builder::new().name(format!("{}-{number}", config.name)).spawn(move || {
-            ABORT_ON_PANIC.set(true);
-            core_thread.run(Box::new(move || main(id)));
-        });
-        match thread {
-            Ok(thread) => threads.push(thread),
-            Err(error) => {
-                started = Err(StartError::Thread(error));
-                break;
-            }
-        }
-        start_senders.push(start_sender);
-    }
-    drop(report);
-    started = started.and_then(|()| wait_until_ready(&reports, config.cores));
-    for start_sender in start_senders {
-        // A core that failed to start has dropped its receiver.
-        let _ = start_sender.send(started.is_ok());
-    }
-    for thread in threads {
-        if let Err(panic) = thread.join() {
-            resume_unwind(panic);
-        }
-    }
-    started
+    node.run(&config, io, &main)
 }
 
 /// Runs a future on one unpinned core with two pool threads, and returns its output. For tests and small tools.
@@ -137,17 +103,9 @@ fn run_single_core(io: IoChoice, main: Box<dyn FnOnce() -> LocalFuture<()> + Sen
     };
     let io = probe::select(config.io).unwrap_or_else(|error| panic!("{error}"));
     let node = Node::start(&config, false).unwrap_or_else(|error| panic!("{error:?}"));
-    let (report, reports) = channel();
-    let (start_sender, start_signal) = channel();
-    let core_thread = node.core_thread(&config, &io, 0, report, start_signal);
-    start_sender.send(true).expect("the core holds the receiver");
-    let thread = std::thread::spawn(move || core_thread.run(main));
-    wait_until_ready(&reports, 1).unwrap_or_else(|error| panic!("{error:?}"));
-    match thread.join() {
-        Ok(Some(())) => {}
-        Ok(None) => panic!("the core did not start"),
-        Err(panic) => resume_unwind(panic),
-    }
+    let main = Mutex::new(Some(main));
+    let main: SharedMain = Arc::new(move |_| main.lock().ok().and_then(|mut main| main.take()).expect("one core")());
+    node.run(&config, io, &main).unwrap_or_else(|error| panic!("{error:?}"));
 }
 
 fn wait_until_ready(reports: &Receiver<(CoreId, io::Result<()>)>, cores: usize) -> Result<(), StartError> {
@@ -170,6 +128,8 @@ struct Node {
     plan: affinity::CpuPlan,
     pool: PoolThreads,
     seed: u64,
+    /// Whether a panic aborts the process.
+    fatal: bool,
 }
 
 impl Node {
@@ -180,7 +140,59 @@ impl Node {
         let count = config.pool_threads.unwrap_or_else(|| default_pool_threads(config.cores));
         let pool = Pool::start(count, config.cores, &config.name, &plan.pool, fatal).map_err(StartError::Thread)?;
         let seed = if config.seed == 0 { entropy() } else { config.seed };
-        Ok(Node { plan, pool, seed })
+        Ok(Node { plan, pool, seed, fatal })
+    }
+
+    /// Runs the cores on `io`. Their rings may exceed a limit that the probe's did not, so this may still fall back.
+    fn run(&self, config: &CoresConfig, mut io: Selected, main: &SharedMain) -> Result<(), StartError> {
+        loop {
+            let result = self.run_on(config, &io, main);
+            let Err(StartError::Core { source, .. }) = &result else { return result };
+            let Some(next) = probe::fall_back(config.io, &io, source) else { return result };
+            tracing::warn!(io = %next.kind, reason = next.reason, "starting the cores on another I/O backend");
+            io = next;
+        }
+    }
+
+    fn run_on(&self, config: &CoresConfig, io: &Selected, main: &SharedMain) -> Result<(), StartError> {
+        let mut threads = Vec::new();
+        let (report, reports) = channel();
+        let mut started = Ok(());
+        let mut start_senders = Vec::new();
+        for number in 0..config.cores {
+            let (start_sender, start_signal) = channel();
+            let core_thread = self.core_thread(config, io, number, report.clone(), start_signal);
+            let main = Arc::clone(main);
+            let (id, fatal) = (core_thread.id, self.fatal);
+            let mut builder = std::thread::Builder::new();
+            if fatal {
+                builder = builder.name(format!("{}-{number}", config.name));
+            }
+            let thread = builder.spawn(move || {
+                ABORT_ON_PANIC.set(fatal);
+                core_thread.run(Box::new(move || main(id)));
+            });
+            match thread {
+                Ok(thread) => threads.push(thread),
+                Err(error) => {
+                    started = Err(StartError::Thread(error));
+                    break;
+                }
+            }
+            start_senders.push(start_sender);
+        }
+        drop(report);
+        started = started.and_then(|()| wait_until_ready(&reports, config.cores));
+        for start_sender in start_senders {
+            // A core that failed to start has dropped its receiver.
+            let _ = start_sender.send(started.is_ok());
+        }
+        for thread in threads {
+            if let Err(panic) = thread.join() {
+                resume_unwind(panic);
+            }
+        }
+        started
     }
 
     fn core_thread(
@@ -194,8 +206,7 @@ impl Node {
         let id = CoreId(u16::try_from(number).expect("checked in run_cores"));
         CoreThread {
             id,
-            kind: io.kind,
-            mode: io.mode,
+            io: io.clone(),
             cores: config.cores,
             name: config.name.clone(),
             cpu: self.plan.cores.get(number).copied(),
@@ -212,8 +223,7 @@ impl Node {
 /// The arguments of one core's thread.
 struct CoreThread {
     id: CoreId,
-    kind: IoKind,
-    mode: RingMode,
+    io: Selected,
     cores: usize,
     name: String,
     cpu: Option<usize>,
@@ -237,7 +247,8 @@ impl CoreThread {
         }
         let metrics = Rc::new(CoreMetrics::default());
         let core = Rc::new(Core {
-            kind: self.kind,
+            kind: self.io.kind,
+            io_reason: self.io.reason,
             core: self.id,
             cores: self.cores,
             name: self.name,
@@ -256,12 +267,13 @@ impl CoreThread {
             let is_ok = result.is_ok();
             report.send((id, result)).is_ok() && is_ok && start_signal.recv().unwrap_or(false)
         };
-        let launch = Launch { mode: self.mode, cpu: self.cpu, idle_spin: self.idle_spin };
+        let launch = Launch { mode: self.io.mode, cpu: self.cpu, idle_spin: self.idle_spin };
         let outcome = launch::run(&core, launch, ready, run_and_shut_down(Rc::clone(&core), main));
         outcome.map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
     }
 }
 
+type SharedMain = Arc<dyn Fn(CoreId) -> LocalFuture<()> + Send + Sync>;
 type Main = Box<dyn FnOnce() -> LocalFuture<()>>;
 type Outcome = Result<(), Box<dyn Any + Send>>;
 

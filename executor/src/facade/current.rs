@@ -32,6 +32,15 @@ pub fn io_kind() -> IoKind {
     backend()
 }
 
+/// Returns the I/O backend of the current core and the reason for its choice, for status pages.
+#[track_caller]
+pub fn describe_io() -> String {
+    match backend() {
+        IoKind::Sim => "Sim: simulated".to_owned(),
+        kind => format!("{kind:?}: {}", current().io_reason),
+    }
+}
+
 /// Returns the counters of the current core.
 #[track_caller]
 pub fn metrics() -> Rc<CoreMetrics> {

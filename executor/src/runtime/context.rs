@@ -17,6 +17,7 @@ use crate::types::{CoreMetrics, IoKind};
 /// One core of a running process. The simulator has its own.
 pub(crate) struct Core {
     pub(crate) kind: IoKind,
+    pub(crate) io_reason: String,
     pub(crate) core: CoreId,
     pub(crate) cores: usize,
     pub(crate) name: String,

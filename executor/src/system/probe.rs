@@ -11,8 +11,10 @@ use super::filesystem::{self, NoDirectIo};
 use super::ring_setup::{self, RingMode};
 use crate::types::{Io, IoChoice, IoKind};
 
-/// Most kernels charge rings to `RLIMIT_MEMLOCK`, about 44 KiB per core. glommio refuses to start below this limit.
+/// glommio refuses to start with a lower `RLIMIT_MEMLOCK`. Other rings are tried, since not all kernels charge them.
 const MEMLOCK_MIN: u64 = 512 << 10;
+const RAISE_MEMLOCK: &str =
+    "Raise it: `ulimit -l 8192`, LimitMEMLOCK=8M in a systemd unit, or --ulimit memlock=8388608 for docker";
 
 /// The opcodes that [`RingMode::Basic`] uses.
 const BASIC_OPERATIONS: &[u8] = &[
@@ -62,6 +64,7 @@ pub fn preflight(choice: IoChoice, data_dir: Option<&Path>) -> Result<Io, Prefli
 }
 
 /// The backend selected for an [`IoChoice`] on this machine.
+#[derive(Clone)]
 pub(crate) struct Selected {
     pub(crate) kind: IoKind,
     /// Only meaningful with [`IoKind::Uring`].
@@ -77,7 +80,8 @@ pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
         IoChoice::Glommio => GLOMMIO_OPERATIONS,
         IoChoice::Auto | IoChoice::Uring | IoChoice::UringBasic => BASIC_OPERATIONS,
     };
-    match (check_uring(operations), choice) {
+    let limit = if choice == IoChoice::Glommio { check_memlock(memlock_limit()) } else { Ok(()) };
+    match (limit.and_then(|()| check_uring(operations)), choice) {
         (Err(Unavailable { problem, remedy }), IoChoice::Auto) => {
             selected(IoKind::Epoll, RingMode::Basic, &format!("io_uring cannot be used: {problem}. {remedy}"))
         }
@@ -96,6 +100,16 @@ pub(crate) fn select(choice: IoChoice) -> Result<Selected, PreflightError> {
             }
         },
     }
+}
+
+/// Returns the next backend that `choice` allows after a core has `failed` to start on one.
+pub(crate) fn fall_back(choice: IoChoice, failed: &Selected, error: &io::Error) -> Option<Selected> {
+    let (kind, outcome) = match (failed.kind, failed.mode, choice) {
+        (IoKind::Uring, RingMode::Full, _) => (IoKind::Uring, "works with basic operations only"),
+        (IoKind::Uring, RingMode::Basic, IoChoice::Auto) => (IoKind::Epoll, "cannot be used"),
+        _ => return None,
+    };
+    Some(Selected { kind, mode: RingMode::Basic, reason: format!("io_uring {outcome}: {error}") })
 }
 
 fn check_data_dir(dir: &Path) -> Result<bool, PreflightError> {
@@ -120,8 +134,7 @@ impl Unavailable {
 }
 
 fn check_uring(operations: &[u8]) -> Result<(), Unavailable> {
-    check_memlock(memlock_limit())?;
-    let ring = IoUring::new(2).map_err(|error| {
+    let ring = ring_setup::create(RingMode::Basic, 2, 4).map_err(|error| {
         let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok();
         explain_setup(&error, sysctl.as_deref().map(str::trim))
     })?;
@@ -143,7 +156,7 @@ fn check_memlock(limit: u64) -> Result<(), Unavailable> {
     }
     Err(Unavailable::new(
         format!("the locked memory limit is {} KiB, and 512 KiB are needed", limit >> 10),
-        "Raise it: `ulimit -l 8192`, LimitMEMLOCK=8M in a systemd unit, or --ulimit memlock=8388608 for docker",
+        RAISE_MEMLOCK,
     ))
 }
 
@@ -176,7 +189,7 @@ fn explain_setup(error: &io::Error, sysctl: Option<&str>) -> Unavailable {
         ),
         (Some(libc::ENOMEM), _) => Unavailable::new(
             "the kernel has no memory for a ring (ENOMEM), most likely because of the locked memory limit",
-            "Raise it: `ulimit -l 8192` or more",
+            RAISE_MEMLOCK,
         ),
         (Some(libc::EMFILE | libc::ENFILE), _) => {
             Unavailable::new("no file descriptor is left", "Raise the limit: `ulimit -n 65536`")

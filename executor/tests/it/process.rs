@@ -56,14 +56,23 @@ fn child_main() {
         }
         "has no provided buffers" => {
             const REGISTER_PBUF_RING: u32 = 22;
-            forbid(libc::SYS_io_uring_register, Some(REGISTER_PBUF_RING), libc::EINVAL);
+            forbid(libc::SYS_io_uring_register, Some((1, REGISTER_PBUF_RING)), libc::EINVAL);
             let io = preflight(IoChoice::Auto, None).expect("auto selects a backend");
             println!("auto: {} because {}", io.kind, io.reason);
             cores(IoChoice::Auto, || Box::pin(crate::net::echo_round_trips_succeed()));
         }
         "has little locked memory" => {
             limit_memlock();
-            print_preflight();
+            println!("glommio: {}", preflight(IoChoice::Glommio, None).expect_err("too little memory"));
+            cores(IoChoice::Auto, describes_io);
+        }
+        "has memory only for small rings" => {
+            const SUBMISSIONS_OF_A_CORE: u32 = 256;
+            forbid(libc::SYS_io_uring_setup, Some((0, SUBMISSIONS_OF_A_CORE)), libc::ENOMEM);
+            cores(IoChoice::Auto, describes_io);
+            executor::run_one(IoChoice::Auto, describes_io);
+            let config = CoresConfig { cores: 2, io: IoChoice::Uring, ..CoresConfig::default() };
+            run_cores(config, |_| describes_io()).expect_err("a requested ring has no substitute");
         }
         _ => panic!("unknown scenario {scenario}"),
     }
@@ -73,6 +82,10 @@ fn cores(io: IoChoice, main: fn() -> LocalFuture<()>) {
     let config = CoresConfig { cores: 2, io, ..CoresConfig::default() };
     run_cores(config, move |_| main()).expect("the cores start");
     println!("total CPU {}", cpu_time().as_micros());
+}
+
+fn describes_io() -> LocalFuture<()> {
+    Box::pin(async { println!("serves on {}", executor::describe_io()) })
 }
 
 fn panics() -> LocalFuture<()> {
@@ -178,19 +191,20 @@ fn limit_memlock() {
 }
 
 /// Makes a system call fail with `errno` in this process, as a container's filter or an older kernel does. With
-/// `second_argument`, only the calls with that value fail.
-fn forbid(call: libc::c_long, second_argument: Option<u32>, errno: i32) {
+/// the position and value of an `argument`, only the calls with that value fail.
+fn forbid(call: libc::c_long, argument: Option<(u32, u32)>, errno: i32) {
     // Offsets in `struct seccomp_data`.
     const NUMBER: u32 = 0;
-    const SECOND_ARGUMENT: u32 = 24;
+    const ARGUMENTS: u32 = 16;
+    let (position, value) = argument.unwrap_or_default();
     let instruction = |code: u32, k: u32, jf: u8| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let load = |offset| instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset, 0);
     let skip_unless = |value, skipped| instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, value, skipped);
     let mut filter = [
         load(NUMBER),
         skip_unless(call as u32, 3),
-        load(SECOND_ARGUMENT),
-        skip_unless(second_argument.unwrap_or(0), u8::from(second_argument.is_some())),
+        load(ARGUMENTS + 8 * position),
+        skip_unless(value, u8::from(argument.is_some())),
         instruction(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ERRNO | errno as u32, 0),
         instruction(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW, 0),
     ];
@@ -314,11 +328,24 @@ fn without_io_uring_auto_serves_on_epoll_and_says_why() {
 }
 
 #[test]
-fn with_little_locked_memory_auto_serves_on_epoll_and_says_why() {
+fn little_locked_memory_rules_out_only_glommio_without_a_try() {
     let (status, text) = run("has little locked memory");
     assert!(status.success(), "{text}");
     assert!(text.contains("the locked memory limit is 64 KiB, and 512 KiB are needed"), "{text}");
     assert!(text.contains("ulimit -l") && text.contains("serves"), "{text}");
+    if available(IoChoice::Uring) {
+        assert!(text.contains("serves on Uring") || text.contains("(ENOMEM)"), "{text}");
+    }
+}
+
+#[test]
+fn auto_serves_on_epoll_if_the_probe_passes_and_a_core_gets_no_ring() {
+    if available(IoChoice::Uring) {
+        let (status, text) = run("has memory only for small rings");
+        assert!(status.success(), "{text}");
+        let fallback = "serves on Epoll: io_uring cannot be used: the kernel has no memory for a ring";
+        assert_eq!((text.matches(fallback).count(), text.matches("serves on").count()), (3, 3), "{text}");
+    }
 }
 
 #[test]

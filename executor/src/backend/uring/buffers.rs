@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use io_uring::IoUring;
 use io_uring::types::BufRingEntry;
 
+use crate::system::ring_setup::BufferRingMemory;
 use crate::types::AlignedBuf;
 
 /// The id of a ring's only buffer group.
@@ -18,7 +19,7 @@ pub(super) struct ProvidedBuffers {
     /// The kernel and this core share both regions, so they are accessed through raw pointers only.
     entries: *mut BufRingEntry,
     data: *mut u8,
-    _memory: [AlignedBuf; 2],
+    _memory: (BufferRingMemory, AlignedBuf),
     count: u16,
     buffer_bytes: usize,
     tail: Cell<u16>,
@@ -27,12 +28,12 @@ pub(super) struct ProvidedBuffers {
 impl ProvidedBuffers {
     /// Registers `count` buffers, a power of two. The result must outlive all receives on `uring`.
     pub(super) fn register(uring: &IoUring, count: u16, buffer_bytes: usize) -> io::Result<ProvidedBuffers> {
-        let mut entry_memory = AlignedBuf::zeroed(usize::from(count) * size_of::<BufRingEntry>());
+        let mut entry_memory = BufferRingMemory::new(count);
         let mut data_memory = AlignedBuf::zeroed(usize::from(count) * buffer_bytes);
-        let (entries, data) = (entry_memory.as_mut_ptr().cast::<BufRingEntry>(), data_memory.as_mut_ptr());
-        // SAFETY: `entries` is page-aligned and holds `count` entries. The kernel reads them only for receives.
-        unsafe { uring.submitter().register_buf_ring_with_flags(entries as u64, count, GROUP, 0) }?;
-        let memory = [entry_memory, data_memory];
+        let (entries, data) = (entry_memory.entries(), data_memory.as_mut_ptr());
+        // SAFETY: the result owns the memory.
+        unsafe { entry_memory.register(uring, GROUP) }?;
+        let memory = (entry_memory, data_memory);
         let buffers = ProvidedBuffers { entries, data, _memory: memory, count, buffer_bytes, tail: Cell::new(0) };
         (0..count).for_each(|id| buffers.provide(id));
         Ok(buffers)
