@@ -33,7 +33,7 @@ pub(crate) fn run(args: PdArgs) -> Result<()> {
 
 fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Result<()> {
     executor::LogFile::allow_buffered(args.allow_buffered);
-    let io = executor::preflight(args.io, Some(&member.server.data_dir))?;
+    executor::preflight(args.io, Some(&member.server.data_dir))?;
     let config = pd::PdConfig {
         server: net::ServerConfig { tls: member.shared.tls().load()?, ..member.server.server.clone() },
         process: Some(member.process(log_filter)),
@@ -53,7 +53,7 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
             "address": server.addr().to_string(),
             "cluster_id": server.cluster_id().0,
             "pid": std::process::id(),
-            "io": format!("{:?}: {}", io.kind, io.reason),
+            "io": executor::describe_io(),
         }});
         println!("{line}");
         let failure = futures_util::select_biased! {

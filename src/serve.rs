@@ -75,7 +75,7 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
     };
     engine::rocks::limit_open_ssts(sizing.open_ssts);
     let source = Arc::new(RocksSource::new(config, &sizing));
-    let node = Node::new(node_config, source, io, print_ready);
+    let node = Node::new(node_config, source, print_ready);
     let main_node = node.clone();
     executor::run_cores(
         executor::CoresConfig {

@@ -26,6 +26,7 @@ export function storeFinding(store, state) {
   if (store.silent_s >= SILENT_S) return problem(`${name} has sent no heartbeat for ${store.silent_s} s${progress}.`);
   if (store.slow_score >= STALLED_SCORE) return problem(`${name} has a stalled disk.`);
   if (store.is_stopping) return warning(`${name} is stopping.`);
+  if (store.is_apply_busy) return warning(`${name} is catching up after its start.`);
   if (store.is_busy) return problem(`${name} is full and refuses writes: ${space}.`);
   if (store.slow_score >= SLOW_SCORE) return warning(`${name} has a slow disk and gives up its leaders.`);
   if (store.status === "Offline") return warning(`${name} is being removed${progress}.`);

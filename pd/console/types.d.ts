@@ -22,6 +22,7 @@ interface Store {
   available: number;
   slow_score: number;
   is_busy: boolean;
+  is_apply_busy: boolean;
   is_stopping: boolean;
   evacuation: string | null;
   regions: number;

@@ -9,6 +9,7 @@
 //! | `encryption` | loads the data keys, and reports how much is still plain text |
 //! | `coordinator` | node-wide state on core 0: the region map, merges, the balancer, the deadlock detector |
 //! | `disk_monitor` | watches free disk space |
+//! | `readiness` | decides when a restarted node has caught up |
 //! | `pd` | heartbeats, watermarks, the resolved timestamp |
 //! | `gc` | follows the GC safe point, and advances it in clusters without TiDB |
 //! | `compare` | compares replicas in the background, and rebuilds one that differs |
@@ -37,6 +38,7 @@ mod log_backup;
 mod log_repair;
 mod node;
 mod pd;
+mod readiness;
 mod reserve_files;
 mod shutdown;
 mod startup;

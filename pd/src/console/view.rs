@@ -98,6 +98,7 @@ fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {
         "available": stats.available,
         "slow_score": stats.slow_score,
         "is_busy": stats.is_busy,
+        "is_apply_busy": stats.is_apply_busy,
         "is_stopping": stats.is_stopping,
         "evacuation": scheduler.evacuation(executor::now(), &tree, store.id).map(|progress| progress.to_string()),
         "regions": regions,

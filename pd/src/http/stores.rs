@@ -266,6 +266,7 @@ fn status(report: &StoreStatsEntry, last_heartbeat: i64, totals: &StoreTotals, w
         "sending_snap_count": stats.sending_snap_count,
         "receiving_snap_count": stats.receiving_snap_count,
         "is_busy": stats.is_busy,
+        "is_apply_busy": stats.is_apply_busy,
         "is_stopping": stats.is_stopping,
     });
     if stats.start_time > 0 {

@@ -12,6 +12,7 @@ pub(crate) mod log_task;
 pub(crate) mod merge;
 pub(crate) mod metrics;
 pub(crate) mod pd_stream;
+mod readiness;
 mod recovery;
 pub(crate) mod region_reports;
 pub(crate) mod regions;
@@ -34,6 +35,7 @@ use log_task::LogTaskState;
 use merge::Merges;
 use metrics::{CompareMetrics, DiskReport};
 use pd_stream::PdStreamMetrics;
+pub(crate) use readiness::Readiness;
 use recovery::Recovery;
 use region_reports::RegionReports;
 use regions::LocalRegions;
@@ -52,6 +54,7 @@ pub(crate) struct Coordinator {
     pub(crate) detector: Detector,
     pub(crate) recovery: Recovery,
     pub(crate) log_task: LogTaskState,
+    pub(crate) readiness: Cell<Readiness>,
     pub(crate) wake_store_heartbeat: executor::Notify,
     pub(crate) compare_metrics: CompareMetrics,
     pub(crate) pd_metrics: PdStreamMetrics,
@@ -74,6 +77,7 @@ impl Coordinator {
             detector: Detector::new(config.pessimistic.wait_max),
             recovery: Recovery::default(),
             log_task: LogTaskState::default(),
+            readiness: Cell::new(Readiness::Ready),
             wake_store_heartbeat: executor::Notify::new(),
             compare_metrics: CompareMetrics::default(),
             pd_metrics: PdStreamMetrics::default(),

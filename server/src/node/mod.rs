@@ -100,7 +100,6 @@ pub(crate) struct CoreStart {
 pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
-    pub(crate) io: executor::Io,
     pub(crate) mailboxes: Vec<MailboxSender<CoreMessage>>,
     pub(crate) to_cores: Vec<MailboxSender<ToCore>>,
     pub(crate) to_coordinator: MailboxSender<FromCore>,
@@ -128,7 +127,6 @@ impl Node {
     pub fn new(
         config: NodeConfig,
         source: Arc<dyn EngineSource>,
-        io: executor::Io,
         on_ready: impl Fn(NodeReady) + Send + Sync + 'static,
     ) -> Arc<Node> {
         let cores = config.cores.max(1);
@@ -150,7 +148,6 @@ impl Node {
             encryption_usage: Mutex::default(),
             config,
             source,
-            io,
             mailboxes,
             to_cores,
             to_coordinator,

@@ -30,8 +30,10 @@ fn store_stats(
     let slow_score = host.as_ref().map_or(1, |host| service::heartbeat_slow_score(&host.node.resources));
     let used_size = host.as_ref().map_or(0, |host| host.node.resources.storage.file_bytes());
     let is_full = host.is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::Normal);
+    // Health checks take a busy store for full unless another field gives the reason.
+    let is_apply_busy = coordinator.readiness.get().is_busy() && !is_full;
     // A busy store gets no new replicas or leaders. Upstream PD does not check `is_stopping` everywhere.
-    let is_busy = is_slow || is_full || coordinator.is_stopping();
+    let is_busy = is_slow || is_full || is_apply_busy || coordinator.is_stopping();
     let mut stats = pdpb::StoreStats {
         store_id: store,
         capacity,
@@ -42,6 +44,7 @@ fn store_stats(
         start_time: u32::try_from(started).unwrap_or(0),
         interval: Some(pdpb::TimeInterval { start_timestamp: interval.0, end_timestamp: interval.1 }),
         is_busy,
+        is_apply_busy,
         slow_score: slow_score.into(),
         is_stopping: coordinator.is_stopping(),
         ..Default::default()

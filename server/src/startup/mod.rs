@@ -111,7 +111,8 @@ async fn serve(
     listen_to_pd(&coordinator)?;
     let tasks = [
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
-        spawn_background(status::serve(node.clone(), host.clone(), ident.clone(), status_listener)),
+        spawn_background(crate::readiness::track(coordinator.clone(), host.clone(), stores.len() == 1)),
+        spawn_background(status::serve(node.clone(), coordinator.clone(), ident.clone(), status_listener)),
         spawn_background(balance::run_migrations(coordinator.clone())),
         spawn_background(crate::upgrade::follow_stores(node.clone(), coordinator.clone(), ident.clone(), start)),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
@@ -138,7 +139,7 @@ async fn serve(
         status: format!("{}://{status_address}", if node.config.server.tls.is_some() { "https" } else { "http" }),
         cores: node.mailboxes.len(),
         shards: ident.shards,
-        io: format!("{:?}: {}", node.io.kind, node.io.reason),
+        io: executor::describe_io(),
     });
     executor::shutdown_signal().await;
     // Keep accepting connections until all leaders are evicted.

@@ -13,6 +13,7 @@ use proto::rpc::LocalFuture;
 use shard::{CoreHost, ShardDescription, ShardMessage, reply};
 
 use crate::config::ANNOUNCED_VERSION;
+use crate::coordinator::{Coordinator, Readiness};
 use crate::gc::switch;
 use crate::{ConfigSource, Node, NodeIdent};
 use page::page;
@@ -48,15 +49,22 @@ pub struct StatusReport {
 struct Status {
     node: Arc<Node>,
     host: Rc<CoreHost>,
+    coordinator: Rc<Coordinator>,
     ident: NodeIdent,
     /// The network metrics of the status port itself.
     port: Rc<NetMetrics>,
 }
 
 /// Serves the status port until the node stops.
-pub(crate) async fn serve(node: Arc<Node>, host: Rc<CoreHost>, ident: NodeIdent, listener: executor::net::TcpListener) {
+pub(crate) async fn serve(
+    node: Arc<Node>,
+    coordinator: Rc<Coordinator>,
+    ident: NodeIdent,
+    listener: executor::net::TcpListener,
+) {
+    let Ok(host) = coordinator.host() else { return };
     let metrics = Rc::new(NetMetrics::default());
-    let status = Rc::new(Status { node: node.clone(), host, ident, port: metrics.clone() });
+    let status = Rc::new(Status { node: node.clone(), host, coordinator, ident, port: metrics.clone() });
     let status = net::guarded_http(auth::table::Port::Status, status);
     let router = Rc::new(net::Router::new());
     let server = Rc::new(net::Server::new(router, Some(status), node.config.server.clone(), metrics));
@@ -90,7 +98,7 @@ impl HttpHandler for Status {
                 "/region" => status.region(&request.query).await,
                 "/status" => HttpResponse::json(200, to_json(&status.report().await)),
                 "/survey" => HttpResponse::json(200, to_json(&status.survey().await)),
-                "/ready" => HttpResponse::text(200, fault_notice().unwrap_or_default()),
+                "/ready" => status.ready(),
                 "/engine_type" => HttpResponse::text(200, "raft-kv"),
                 "/" => HttpResponse::html(page(&status.report().await)),
                 _ => HttpResponse::text(
@@ -124,6 +132,16 @@ fn missing_region() -> HttpResponse {
 }
 
 impl Status {
+    /// Handles `/ready`. TiKV also responds with 500 until it has caught up.
+    fn ready(&self) -> HttpResponse {
+        let (code, text) = match self.coordinator.readiness.get() {
+            Readiness::Ready => (200, String::new()),
+            Readiness::CatchingUp(peers) => (500, format!("peers that are catching up: {peers}\n")),
+            Readiness::Blocked(peers) => (500, format!("peers that have no leader or must be replaced: {peers}\n")),
+        };
+        HttpResponse::text(code, text + &fault_notice().unwrap_or_default())
+    }
+
     async fn report(&self) -> StatusReport {
         let mut shards = Vec::new();
         for core in 0..self.host.node.mailboxes.len() {
@@ -137,7 +155,7 @@ impl Status {
             announced_version: ANNOUNCED_VERSION.into(),
             cluster_id: self.ident.cluster_id,
             store_id: self.ident.store_id,
-            io: format!("{:?}: {}", self.node.io.kind, self.node.io.reason),
+            io: executor::describe_io(),
             engine_type: "raft-kv".into(),
             injected_fault: LogFault::injected(),
             encryption: crate::encryption::report(&self.node, &self.host),

@@ -51,6 +51,12 @@ struct UninitializedPeer {
 }
 
 impl UninitializedPeers {
+    /// Returns the number of peers that are newer than `period`, or whose leader has sent a message within it.
+    pub fn count_active(&self, period: Duration) -> usize {
+        let now = executor::now();
+        self.regions.values().filter(|peer| now.since(peer.leaderless_since) < period).count()
+    }
+
     /// Returns the response to `request`, if an uninitialized peer may send one, and the vote that it grants. All
     /// shards must persist the vote before the response is sent. `timeout` is the election timeout. `awaits_split`
     /// returns whether a local region may still create the peer by a split; that peer then responds itself.

@@ -1,5 +1,6 @@
 //! The in-memory state of a peer: its Raft node, applied state and pending requests.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use base::Instant;
@@ -87,6 +88,8 @@ pub(crate) struct RoleState {
     pub(super) promise: Option<Box<Promise>>,
     /// Ticks until the peer requests the leadership, as a former leader does after its migration; 0 for never.
     pub(crate) reclaim_ticks: u32,
+    /// A check after the node's start has found the peer up to date.
+    pub(crate) has_caught_up: Cell<bool>,
 }
 
 /// The proposals that wait for their entries to be applied.

@@ -1,7 +1,9 @@
 //! Descriptions of a shard for PD, for core 0 and for the status page.
 
+mod catch_up;
 pub(crate) mod describe;
 
+pub use catch_up::{CatchUp, LEADER_SILENCE, check_catch_up};
 pub use describe::{
     corrupt_files, describe, engine_stats, follower_sizes, hard_state, peer_of, regions_to_report, report_of,
     take_load, write_pressure,

@@ -86,8 +86,8 @@ impl Store {
             Some(self.finding("store-down", &outage))
         } else if status["slow_score"].as_u64() >= Some(STALLED_SCORE) {
             Some(self.finding("store-stalled", "has a stalled disk"))
-        // A store is busy while it is stalled, stopping or full.
-        } else if status["is_busy"] == true && status["is_stopping"] != true {
+        // A store is busy while it is stalled, stopping, catching up or full.
+        } else if status["is_busy"] == true && status["is_stopping"] != true && status["is_apply_busy"] != true {
             Some(self.finding("store-full", &format!("is full and refuses writes: {}", self.space())))
         } else {
             None
@@ -98,6 +98,8 @@ impl Store {
         let bytes = |name: &str| parse_size::parse_size(display(&self.item["status"][name])).unwrap_or(0) as f64;
         if self.item["store"]["state_name"] == "Offline" {
             Some(self.finding("store-offline", "is being removed"))
+        } else if self.item["status"]["is_apply_busy"] == true {
+            Some(self.finding("store-catching-up", "is catching up after its start; stop no other node yet"))
         } else if self.item["status"]["slow_score"].as_u64() >= Some(SLOW_SCORE) {
             Some(self.finding("store-slow", "has a slow disk and gives up its leaders"))
         } else if bytes("available") < bytes("capacity") * (1.0 - low_space_ratio) {
@@ -150,6 +152,7 @@ mod tests {
             ("Disconnected", json!({ "is_busy": true }), false, Some("store-down")),
             ("Up", json!({ "is_busy": true, "slow_score": 100 }), false, Some("store-stalled")),
             ("Up", json!({ "is_busy": true, "slow_score": 1 }), false, Some("store-full")),
+            ("Up", json!({ "is_busy": true, "is_apply_busy": true }), false, Some("store-catching-up")),
             ("Up", json!({ "is_busy": true, "is_stopping": true }), false, None),
             ("Up", json!({ "capacity": "1.5TiB", "available": "300GiB" }), false, Some("store-low-space")),
             ("Offline", json!({}), false, Some("store-offline")),

@@ -48,6 +48,11 @@ impl LocalRegions {
         self.map.borrow()
     }
 
+    /// Returns the number of uninitialized peers that have been active within `period`.
+    pub(crate) fn uninitialized_count(&self, period: std::time::Duration) -> usize {
+        self.uninitialized.borrow().count_active(period)
+    }
+
     pub(super) fn tombstone(&self, region: RegionId) -> Option<Tombstone> {
         self.tombstones.borrow().get(&region).cloned()
     }

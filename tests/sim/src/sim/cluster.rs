@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
-use executor::{Io, IoKind};
 use server::{Node, NodeConfig, NodeReady, run_core};
 
 use super::durability::{Disks, NodeDisks};
@@ -420,11 +419,10 @@ impl Cluster {
         config.shard.muted_store = Some(self.muted_store.clone());
         config.labels.extend(self.plan.rules.then(|| ("node".to_owned(), index.to_string())));
         config.seed = self.prng.next_u64();
-        let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
         let serving_store = self.nodes[index].serving_store.clone();
         serving_store.store(0, Ordering::Relaxed);
         let ready = move |ready: NodeReady| serving_store.store(ready.store_id, Ordering::Relaxed);
-        let node = Node::new(config, Arc::new(self.nodes[index].engines.clone()), io, ready);
+        let node = Node::new(config, Arc::new(self.nodes[index].engines.clone()), ready);
         self.sim.start(self.nodes[index].sim, cores, move |core| run_core(node.clone(), core));
     }
 

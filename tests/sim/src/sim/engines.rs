@@ -9,7 +9,6 @@ use base::{PeerId, Prng, RegionId, ShardId};
 use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use engine::{Engine, RawFormat, TtlFilter};
 use executor::sim::{Sim, SimNode};
-use executor::{Io, IoKind};
 use server::{EngineSource, Node, NodeConfig, run_core};
 
 use super::invariants::Leaders;
@@ -119,9 +118,8 @@ impl SimEngineSource {
 
 /// Starts a storage node without faults, for tests that set up their own cluster.
 pub fn start_fault_free_node(sim: &Sim, machine: SimNode, config: NodeConfig) {
-    let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
     let cores = config.cores;
-    let node = Node::new(config, Arc::new(SimEngineSource::default()), io, |_| {});
+    let node = Node::new(config, Arc::new(SimEngineSource::default()), |_| {});
     sim.start(machine, cores, move |core| run_core(node.clone(), core));
 }
 

@@ -9,7 +9,6 @@ use base::ShardId;
 use engine::Engine;
 use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
 use executor::sim::{Link, Sim, SimConfig};
-use executor::{Io, IoKind};
 use prost::Message as _;
 use proto::raft_serverpb::{RaftMessage, RaftSnapshotData, SnapshotChunk};
 use proto::rpc::Status;
@@ -97,10 +96,9 @@ impl Startup {
     }
 
     fn start_node(&self) -> Arc<Node> {
-        let io = Io { kind: IoKind::Sim, reason: "simulated".into(), direct_files: true };
         let is_ready = self.is_ready.clone();
         is_ready.store(false, Ordering::Relaxed);
-        let node = Node::new(config(2), self.engines.clone(), io, move |_| is_ready.store(true, Ordering::Relaxed));
+        let node = Node::new(config(2), self.engines.clone(), move |_| is_ready.store(true, Ordering::Relaxed));
         let running = node.clone();
         self.fixture.sim.start(self.fixture.node, 2, move |core| run_core(running.clone(), core));
         node
