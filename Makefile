@@ -47,6 +47,7 @@ deps:
 
 ## A tarball and a Debian package of the last commit, in target/dist. The first run compiles RocksDB.
 ## The binary is built twice, for profile-guided optimization, unless BASALT_PGO=off.
+## It runs on glibc 2.28, for which the build needs conda, unless BASALT_GLIBC=system.
 dist:
 	scripts/dist.sh
 
@@ -171,7 +172,7 @@ headline: build
 ## WHAT=hotspot puts all load on one small range; its NUMBER is split.qps-threshold.
 ## WHAT=pd-regions loads three PD members with the heartbeats of NUMBER regions.
 ## WHAT=sites, site-loss, catch-up and distant-cores run over delayed links, and need root.
-## WHAT=upgrade replaces BASELINE=old/basalt by this build under load.
+## WHAT=upgrade replaces BASELINE=old/basalt by this build under load, and turns back once before the last node.
 measure:
 	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
 	$(TARGET)/release/examples/measure $(WHAT) $(or $(NUMBER),$(BASELINE))
