@@ -269,6 +269,10 @@ fn status(report: &StoreStatsEntry, last_heartbeat: i64, totals: &StoreTotals, w
         "is_apply_busy": stats.is_apply_busy,
         "is_stopping": stats.is_stopping,
     });
+    if totals.leaderless > 0 {
+        // A new PD leader learns the regions' leaders from their heartbeats. Until then, `leader_count` is too low.
+        status["unknown_leader_count"] = json!(totals.leaderless);
+    }
     if stats.start_time > 0 {
         let start = UnixTime(u64::from(stats.start_time) * 1_000_000_000);
         status["start_ts"] = json!(rfc3339(start));
