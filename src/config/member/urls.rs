@@ -25,7 +25,8 @@ impl Config {
     pub(super) fn with_urls(&self, has_tls: bool, notes: &mut Notes) -> Result<pd::PdConfig> {
         ensure!(
             self.initial_cluster.is_empty() || self.join.is_empty(),
-            "initial-cluster and join exclude each other: the first creates a cluster, and the second joins one"
+            "initial-cluster and join exclude each other: the first creates a cluster, and the second joins one; \
+             to join, remove initial-cluster from this member's file and flags"
         );
         let client_url = self.client_urls.first().context("client-urls is empty; give a URL to listen on")?;
         let (listen, mut also_listen) = (resolve(client_url)?, Vec::new());
