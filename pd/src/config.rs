@@ -62,6 +62,8 @@ pub struct PdConfig {
     pub schedule: ScheduleConfig,
     /// Items for [`ScheduleConfig::set`], which the first leader of a new cluster stores as if they were set over HTTP.
     pub initial_settings: Vec<(String, Value)>,
+    /// The keyspaces that a leader creates if they are missing (`keyspace.pre-alloc`).
+    pub initial_keyspaces: Vec<String>,
     /// The settings of the process. Without them, the log level cannot be changed.
     pub process: Option<Arc<dyn ProcessConfig>>,
     /// The maximum size of the keys and values that clients store in PD's memory (`quota-backend-bytes`).

@@ -23,6 +23,7 @@ pub(super) async fn bootstrap(
         {
             let accepted = leader_state.regions.add_first(region);
             accepted.map_err(|refused| Status::unknown(refused.to_string()))?;
+            crate::leader::initial_keyspaces::create(&leader_state.config.initial_keyspaces, state);
             tracing::info!(region = region.id, "the cluster is bootstrapped");
         }
         Ok::<_, Status>(outcome)

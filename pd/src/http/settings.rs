@@ -40,7 +40,7 @@ fn all(leader_state: &LeaderState) -> Value {
         "pd-server": leader_state.settings().server_json(),
         "replication-mode": fixed_config::replication_mode(),
         "label-property": {},
-        "keyspace": { "pre-alloc": [] },
+        "keyspace": { "pre-alloc": leader_state.config.initial_keyspaces },
     })
 }
 

@@ -82,6 +82,7 @@ impl LeaderState {
     pub(crate) fn new(identity: Identity, config: PdConfig, mut state: State, context: MemberContext) -> LeaderState {
         let regions = Regions::resume(&mut state, config.regions_max);
         state.init_resource_groups();
+        super::initial_keyspaces::create(&config.initial_keyspaces, &mut state);
         let tso = TsoAllocator::resume(state.timestamp_bound());
         tso.withhold(state.is_awaiting_store());
         let clock = ClusterClock::resume(state.timestamp_bound(), Rc::clone(&context.metrics));

@@ -10,6 +10,7 @@ pub(crate) mod etcd_leases;
 mod handle;
 mod header;
 pub(crate) mod history;
+pub(crate) mod initial_keyspaces;
 mod proposal_queue;
 pub(crate) mod recovery;
 pub(crate) mod regions;

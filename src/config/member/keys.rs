@@ -41,4 +41,7 @@ keys! {
     /// from the memory and the limit of open files.
     #[key("max-connections", "integer")]
     max_connections: u64 = 0,
+    /// Keyspaces that this member creates as the leader, if they are missing. After a recovery of PD, it only warns.
+    #[key("keyspace.pre-alloc", "list")]
+    initial_keyspaces: Vec<String> = Vec::new(),
 }

@@ -9,6 +9,7 @@ mod urls;
 use std::sync::Arc;
 
 use anyhow::{Result, bail, ensure};
+use pd_core::state::{DEFAULT_KEYSPACE_NAME, check_keyspace_name};
 use serde_json::{Value, json};
 
 use super::connections::ConnectionRoom;
@@ -72,6 +73,7 @@ impl MemberConfig {
         loader.deferred.iter().try_for_each(refuse_unsupported)?;
         let mut server = own.with_urls(has_tls, &mut loader.notes)?;
         server.initial_settings = schedule::items(&loader.deferred, &mut loader.notes)?;
+        server.initial_keyspaces = valid_keyspaces(&own.initial_keyspaces, &mut loader.notes);
         (server.name, server.data_dir) = (own.name.clone(), own.data_dir.clone());
         server.server.authorizer = shared.authorizer();
         server.election_delay = args.election_delay;
@@ -129,6 +131,17 @@ fn merge_flags(loader: &mut Loader, args: &PdArgs) -> Result<()> {
         loader.merge_value(flag, key, value.filter(|value| !value.is_empty()))?;
     }
     Ok(())
+}
+
+fn valid_keyspaces(names: &[String], notes: &mut Notes) -> Vec<String> {
+    let mut valid = Vec::new();
+    for name in names.iter().filter(|name| *name != DEFAULT_KEYSPACE_NAME) {
+        match check_keyspace_name(name) {
+            Ok(()) => valid.push(name.clone()),
+            Err(error) => notes.mistakes.push(format!("invalid keyspace.pre-alloc: {error}")),
+        }
+    }
+    valid
 }
 
 /// Fails for a setting that it would be unsafe to ignore.

@@ -50,7 +50,7 @@ impl State {
         config: BTreeMap<String, String>,
         now: UnixTime,
     ) -> Result<KeyspaceMeta, KeyspaceError> {
-        check_name(name)?;
+        check_keyspace_name(name)?;
         if config.len() > CONFIG_MAX || config.iter().any(|(key, value)| key.len() + value.len() > 4096) {
             return Err(KeyspaceError::Config);
         }
@@ -84,7 +84,7 @@ impl State {
                 0 => Err(KeyspaceError::Default),
                 id if id > ID_MAX => Err(KeyspaceError::Full),
                 _ if is_taken => Err(KeyspaceError::Exists),
-                _ => check_name(name),
+                _ => check_keyspace_name(name),
             };
             checked.map_err(|reason| RecoveryError::Keyspace { name: name.clone(), id, reason })
         })
@@ -190,7 +190,8 @@ fn default_config(mut config: BTreeMap<String, String>) -> BTreeMap<String, Stri
     config
 }
 
-fn check_name(name: &str) -> Result<(), KeyspaceError> {
+/// Checks the name of a new keyspace.
+pub fn check_keyspace_name(name: &str) -> Result<(), KeyspaceError> {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-';
     if name == DEFAULT_KEYSPACE_NAME {
         return Err(KeyspaceError::Default);

@@ -22,7 +22,7 @@ mod version;
 pub use cluster::{BootstrapError, ClusterError, InvalidBootstrap};
 pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, NULL_KEYSPACE, ServiceSafePoint, TxnAdvance};
 pub use keys::{CLUSTER_ID, Keys};
-pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError};
+pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError, check_keyspace_name};
 pub use recovery::{RECOVERY_BARRIER, RecoveryError};
 pub use regions::Image;
 pub use resource_group::{CONTROLLER_KEY, ResourceGroupError, token_bucket};
