@@ -11,7 +11,7 @@ WHAT ?= kills
 NUMBER ?=
 BENCH_FLAGS ?=
 NODES ?= 3
-CORES ?= 0
+CORES ?=
 PD_PORT ?= 2379
 DATA_DIR ?= basalt-data
 SUITE ?= all
@@ -26,7 +26,7 @@ TIDB_FLAGS ?=
 
 ## Build, start a cluster on this machine, and print its addresses. Takes NODES, CORES, PD_PORT and DATA_DIR.
 run: build
-	exec $(TARGET)/release/basalt dev --nodes $(NODES) --cores $(CORES) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
+	exec $(TARGET)/release/basalt dev --nodes $(NODES) $(if $(CORES),--cores $(CORES)) --pd-port $(PD_PORT) --data-dir $(DATA_DIR)
 
 ## Start a cluster with stock TiDB on this machine, and print the `mysql` command. The first run builds TiDB. Needs Go.
 ## TIDB_FLAGS go to every target that runs TiDB: `TIDB_FLAGS=--help` lists them.

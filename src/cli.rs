@@ -50,9 +50,10 @@ pub struct DevArgs {
     /// Number of PD members: 1, 3 or 5. They listen on consecutive ports, starting at --pd-port.
     #[arg(long, default_value_t = 1)]
     pub pds: u16,
-    /// Cores per node; 0 uses every CPU available to this process.
-    #[arg(long, default_value_t = 0)]
-    pub cores: usize,
+    /// Run full-size nodes with this many cores each; 0 chooses as `basalt serve` does. Without it, a node is small: it
+    /// has at most two cores, and preallocates under 100 MB of disk.
+    #[arg(long)]
+    pub cores: Option<usize>,
     /// Port of the first PD member; 0 picks free ports.
     #[arg(long, default_value_t = 2379)]
     pub pd_port: u16,

@@ -16,6 +16,8 @@ use serde_json::Value;
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for a child to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The cores of a small node. Each preallocates three log segments and 8 MiB of reserve files.
+const SMALL_CORES_MAX: usize = 2;
 
 struct Process {
     name: String,
@@ -85,6 +87,9 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> 
     let mut nodes = Vec::new();
     for number in 1..=args.nodes {
         let mut command = node_command(args, &binary, &data_dir, number, &pd_address);
+        if args.cores.is_none() {
+            command.envs(small_disk_variables(config));
+        }
         if args.certs.is_some() {
             let paths = [("CA", &config.ca_path), ("CERT", &config.cert_path), ("KEY", &config.key_path)];
             command.envs(paths.map(|(name, path)| (format!("BASALT_SECURITY__{name}_PATH"), path)));
@@ -151,12 +156,20 @@ async fn start_pds(
     Ok(pds)
 }
 
+/// Returns the settings that shrink a node's preallocated files, except those that the user has made.
+fn small_disk_variables(config: &Config) -> impl Iterator<Item = (&'static str, &'static str)> {
+    let reserve = config.reserve_space.is_none().then_some(("BASALT_STORAGE__RESERVE_SPACE", "256MiB"));
+    let segment = config.log_segment_size.is_none().then_some(("BASALT_BASALT__LOG_SEGMENT_SIZE", "4MiB"));
+    reserve.into_iter().chain(segment)
+}
+
 fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, pd: &str) -> Command {
+    let cores = args.cores.unwrap_or_else(|| executor::usable_cpus().min(SMALL_CORES_MAX));
     let mut command = Command::new(binary);
     command
         .args(["serve", "--die-with-parent", "--addr", "127.0.0.1:0", "--status-addr", "127.0.0.1:0"])
         .args(["--advertise-addr", "", "--advertise-status-addr", ""])
-        .args(["--idle-spin-us", "0", "--pd", pd, "--io", &args.io, "--cores", &args.cores.to_string()])
+        .args(["--idle-spin-us", "0", "--pd", pd, "--io", &args.io, "--cores", &cores.to_string()])
         .args(["--inject-fault", &args.inject_fault])
         .arg("--data-dir")
         .arg(data_dir.join(format!("node-{number}")));
@@ -244,6 +257,8 @@ fn print_hints(ready: &Value, args: &DevArgs, config: &Config) {
         let text = |key: &str| node[key].as_str().unwrap_or_default().to_string();
         eprintln!("node {:<13}{}   status page {}", node["store_id"].to_string(), text("address"), text("status"));
     }
+    let size = if args.cores.is_none() { " (small nodes; for benchmarks, set --cores)" } else { "" };
+    eprintln!("data              {}{size}", args.data_dir.display());
     let binary = std::env::current_exe().map_or_else(|_| "basalt".into(), |path| path.display().to_string());
     let flags = args.certs.clone().map_or_else(|| config.tls(), |dir| Directory(dir).tls(cert::ADMIN)).flags();
     let flags: String = flags.iter().map(|flag| format!(" {}", flag.to_string_lossy())).collect();
