@@ -5,12 +5,14 @@
 
 use crate::leader::LeaderState;
 use crate::leader::history::requests::SlowEntry;
+use crate::leader::recovery::recovery_notice;
 use crate::leader::regions::health::differences;
 use crate::leader::stores::liveness::store_status;
 use base::redact::{self, Mode};
 use bytes::Bytes;
 use pd_client::Notice;
 use pd_core::schedule::load::{HotPeer, StoreLoad};
+use pd_core::state::GcScope;
 use proto::metapb::{self, StoreState};
 use proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
@@ -79,7 +81,9 @@ fn notices(leader_state: &LeaderState) -> Vec<Notice> {
         ..Default::default()
     });
     let notices = Notice::collect(&pairs.collect::<Vec<_>>(), executor::unix_time().millis());
-    notices.into_iter().map(|notice| Notice { message: message(&notice.message), ..notice }).collect()
+    let barriers = state.gc_state(GcScope::CLUSTER, leader_state.clock.now()).barriers;
+    let recovery = barriers.iter().find_map(|barrier| recovery_notice(&barrier.id, barrier.expires_at));
+    notices.into_iter().map(|notice| Notice { message: message(&notice.message), ..notice }).chain(recovery).collect()
 }
 
 fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {

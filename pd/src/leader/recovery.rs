@@ -59,6 +59,17 @@ pub(crate) async fn recover(
     .await
 }
 
+/// Returns a warning if this service safe point is the one with which a rebuilt PD stops GC until it is deleted.
+pub fn recovery_notice(service: &str, expires_at: i64) -> Option<pd_client::Notice> {
+    (service == RECOVERY_BARRIER && expires_at == i64::MAX).then(|| {
+        let message = format!(
+            "GC is stopped because PD was rebuilt; once keyspaces and services are back, send DELETE \
+             /pd/api/v1/gc/safepoint/{RECOVERY_BARRIER}"
+        );
+        pd_client::Notice::warning("gc-stopped", message)
+    })
+}
+
 /// Raises the counters to the watermarks in the metadata of a store's request. If the store `has_regions`, it has
 /// known the cluster before, and timestamps are no longer withheld.
 pub(crate) async fn learn_from_store(
