@@ -20,7 +20,7 @@ ALLOWED: dict[str, set[str]] = {
     "executor": {"base"},
     "encryption": {"base", "executor"},
     "net": {"base", "proto", "auth", "executor"},
-    "diagnostics": {"proto", "executor"},
+    "diagnostics": {"base", "proto", "executor"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
     "cdc": {"base", "proto", "mvcc"},

@@ -2,6 +2,10 @@
 //!
 //! Hot paths update plain cells. A scrape copies the cells into [`Family`] values, which `net` encodes.
 
+mod histogram;
+
+pub use histogram::{LatencyHistogram, LongLatencyHistogram, SizeHistogram};
+
 /// The Prometheus type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -18,6 +22,8 @@ pub enum Kind {
 pub enum Value {
     /// The value of a counter or a gauge.
     Integer(u64),
+    /// The value of a counter or a gauge that has a fraction.
+    Float(f64),
     /// Each bucket's upper bound and cumulative count, then the number and the sum of all observations.
     Histogram(Vec<(f64, u64)>, u64, f64),
 }
@@ -29,15 +35,32 @@ pub struct Samples(pub Vec<(Vec<String>, Value)>);
 impl Samples {
     /// Returns one sample per item of label values and integer.
     pub fn labelled<L: ToString, const N: usize>(items: impl IntoIterator<Item = ([L; N], u64)>) -> Samples {
-        let sample =
-            |(labels, value): ([L; N], u64)| (labels.iter().map(L::to_string).collect(), Value::Integer(value));
+        Samples::of(items.into_iter().map(|(labels, value)| (labels, Value::Integer(value))))
+    }
+
+    /// Returns one sample per item of label values and value.
+    pub fn of<L: ToString, const N: usize>(items: impl IntoIterator<Item = ([L; N], Value)>) -> Samples {
+        let sample = |(labels, value): ([L; N], Value)| (labels.iter().map(L::to_string).collect(), value);
         Samples(items.into_iter().map(sample).collect())
     }
 }
 
 impl From<u64> for Samples {
     fn from(value: u64) -> Samples {
-        Samples(vec![(Vec::new(), Value::Integer(value))])
+        Value::Integer(value).into()
+    }
+}
+
+/// An unknown value has no sample.
+impl From<Option<u64>> for Samples {
+    fn from(value: Option<u64>) -> Samples {
+        value.map(Samples::from).unwrap_or_default()
+    }
+}
+
+impl From<Value> for Samples {
+    fn from(value: Value) -> Samples {
+        Samples(vec![(Vec::new(), value)])
     }
 }
 
@@ -104,7 +127,7 @@ pub fn add(cell: &std::cell::Cell<u64>, amount: u64) {
 ///   `Name::TABLE`. `field as name` exports another name. `field["label": ITEMS, to_label]` is an array with one cell
 ///   per item. A final `..field: Type` is not exported.
 /// - `const NAME("prefix_", ["label"]) = |source: Type| { Gauge name["own label"] "Help." = value; }` defines a
-///   [`Table`] of computed values. A value is a `u64` or, with own labels, [`Samples`].
+///   [`Table`] of computed values. A value is a `u64`, a [`Value`] or, with own labels, [`Samples`].
 #[macro_export]
 macro_rules! metrics {
     ($(#[$meta:meta])* $vis:vis struct $name:ident($prefix:literal, $shared:expr) {

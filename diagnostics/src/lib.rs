@@ -1,12 +1,13 @@
 //! The `diagnosticspb.Diagnostics` service of nodes and PD members. TiDB fills `cluster_hardware`, `cluster_load`,
 //! `cluster_systeminfo` and `cluster_log` from it.
 //!
-//! All files are read on the blocking pool. What the kernel does not show to this process is left out.
+//! The service reads all files on the blocking pool. What the kernel does not show to this process is left out.
 
 mod hardware;
 mod item;
 mod load;
 mod log;
+pub mod process;
 mod system;
 
 use executor::{Class, blocking};

@@ -147,6 +147,8 @@ pub struct EngineStats {
     pub background_jobs: u64,
     /// Total size of the SSTs, including obsolete ones that are still in use.
     pub disk_bytes: u64,
+    /// Size of the SSTs and memtables of each CF, in the order of `Cf::ALL`.
+    pub cf_bytes: [u64; 4],
     /// Engine snapshots that are open.
     pub snapshots: u64,
     /// Sequence number of the last write.

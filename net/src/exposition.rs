@@ -26,11 +26,19 @@ fn encode_family(parts: &[&Family]) -> String {
     });
     family.set_metric(samples().map(|(names, (labels, value))| to_metric(names, labels, value)).collect());
     let text = TextEncoder.encode_to_string(&[family]).expect("the family has a name and samples");
+    if parts[0].kind == Kind::Histogram {
+        return text;
+    }
     // The encoder rounds integers to `f64`, but a TSO timestamp needs all 64 bits. HELP and TYPE precede the samples.
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     for (line, (_, (_, value))) in lines[2..].iter_mut().zip(samples()) {
-        if let (Value::Integer(exact), Some(space)) = (value, line.rfind(' ')) {
-            line.replace_range(space + 1.., &exact.to_string());
+        let exact = match value {
+            Value::Integer(integer) => integer.to_string(),
+            Value::Float(float) => float.to_string(),
+            Value::Histogram(..) => continue,
+        };
+        if let Some(space) = line.rfind(' ') {
+            line.replace_range(space + 1.., &exact);
         }
     }
     lines.join("\n") + "\n"

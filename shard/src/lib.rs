@@ -86,7 +86,6 @@ pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub use types::destroyed_ranges::{DestroyedRange, DestroyedRanges};
 pub use types::disk_usage::{DiskGauge, DiskUsage};
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
-pub use types::histogram::LatencyHistogram;
 pub use types::injected_bug::InjectedBug;
 pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};

@@ -409,6 +409,8 @@ impl RocksEngine {
     pub(crate) fn stats(&self) -> EngineStats {
         let db_property = |name| self.property(Cf::Default, name);
         let l0_files = Cf::ALL.iter().map(|cf| self.property(*cf, property::num_files_at_level(0))).max().unwrap_or(0);
+        let [memtables, ssts] = [property::CUR_SIZE_ALL_MEM_TABLES, property::TOTAL_SST_FILES_SIZE]
+            .map(|name| Cf::ALL.map(|cf| self.property(cf, name)));
         EngineStats {
             writes_stopped: db_property(property::IS_WRITE_STOPPED) != 0,
             background_errors: db_property(property::BACKGROUND_ERRORS),
@@ -416,14 +418,15 @@ impl RocksEngine {
             l0_files,
             // With few level-0 files their number is a close enough bound, and saves listing all SSTs.
             l0_depth: if l0_files > 4 { self.l0_depth() } else { l0_files },
-            memtable_bytes: self.sum(property::CUR_SIZE_ALL_MEM_TABLES),
+            memtable_bytes: memtables.iter().sum(),
             memtable_tombstones: self.sum(property::NUM_DELETES_ACTIVE_MEM_TABLE),
             slow_scans: self.handle().slow_scans(),
             block_cache_bytes: self.shared.opener.cache.used_bytes() as u64,
             background_jobs: db_property(property::NUM_RUNNING_FLUSHES)
                 + db_property(property::NUM_RUNNING_COMPACTIONS)
                 + self.shared.recompressions.load(Ordering::Relaxed),
-            disk_bytes: self.disk_bytes(),
+            disk_bytes: ssts.iter().sum(),
+            cf_bytes: std::array::from_fn(|cf| memtables[cf] + ssts[cf]),
             snapshots: db_property(property::NUM_SNAPSHOTS),
             last_sequence: self.last_sequence(),
         }

@@ -11,8 +11,8 @@ use crate::server::proc_stats::ProcSample;
 /// Scrape timeout. A core with 256 requests in flight responds within milliseconds.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(10);
 const CPU_SECONDS: &str = "process_cpu_seconds_total";
-/// The resolution of the kernel's CPU accounting.
-const CPU_TICK_SECONDS: f64 = 0.01;
+/// The steps in which servers may round their CPU time: whole seconds, or the ticks of `/proc`. Basalt does not round.
+const CPU_STEPS_SECONDS: [f64; 2] = [1.0, 0.01];
 /// The largest relative rounding error of a CPU time that is still reported.
 const CPU_ERROR_MAX: f64 = 0.05;
 
@@ -53,8 +53,11 @@ impl Counters {
     ///
     /// TiKV exports its CPU time in whole seconds. The time is left at 0, for unknown, unless rounding affects it little.
     pub(crate) fn process_since(&self, earlier: &Counters, processes: usize) -> ProcSample {
-        let is_whole = [self, earlier].iter().all(|counters| counters.value(CPU_SECONDS).fract() == 0.0);
-        let error = processes as f64 * if is_whole { 1.0 } else { CPU_TICK_SECONDS };
+        let is_rounded_to = |step: &f64| {
+            let steps = [self, earlier].map(|counters| counters.value(CPU_SECONDS) / step);
+            steps.iter().all(|steps| (steps - steps.round()).abs() < 1e-4)
+        };
+        let error = processes as f64 * CPU_STEPS_SECONDS.into_iter().find(is_rounded_to).unwrap_or(0.0);
         let seconds = self.since(earlier, CPU_SECONDS);
         ProcSample {
             run_nanos: if error <= seconds * CPU_ERROR_MAX { (seconds * 1e9) as u64 } else { 0 },
@@ -118,9 +121,14 @@ mod tests {
     #[test]
     fn a_coarse_cpu_time_is_not_reported() {
         let at = |seconds: f64| Counters::parse(&format!("{CPU_SECONDS} {seconds}"));
-        for (before, after, processes, millis) in
-            [(7.0, 8.0, 1, 0), (7.0, 37.0, 1, 30_000), (7.0, 37.0, 3, 0), (7.0, 7.5, 1, 500), (7.25, 7.375, 1, 0)]
-        {
+        for (before, after, processes, millis) in [
+            (7.0, 8.0, 1, 0),
+            (7.0, 37.0, 1, 30_000),
+            (7.0, 37.0, 3, 0),
+            (7.0, 7.5, 1, 500),
+            (7.25, 7.37, 1, 0),
+            (7.25, 7.375, 3, 125),
+        ] {
             let nanos = at(after).process_since(&at(before), processes).cpu_nanos();
             assert_eq!(nanos / 1_000_000, millis, "{before} to {after} in {processes} processes");
         }

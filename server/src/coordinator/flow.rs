@@ -4,7 +4,7 @@
 //! heartbeat. Each sum is therefore spread evenly over as long a period as it was counted in. No flow is lost, and a
 //! steady load appears steady.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,20 +43,29 @@ impl PendingFlow {
 
 /// The flow of each peer that had load since the last store heartbeat.
 #[derive(Default)]
-pub(crate) struct FlowStats(RefCell<BTreeMap<RegionId, PendingFlow>>);
+pub(crate) struct FlowStats {
+    pending: RefCell<BTreeMap<RegionId, PendingFlow>>,
+    total: Cell<Load>,
+}
 
 impl FlowStats {
     /// Records the load that a peer had over `seconds`.
     pub(crate) fn record(&self, peer: &PeerLoad, seconds: u64) {
-        let mut flows = self.0.borrow_mut();
+        self.total.update(|total| total.combine(peer.load, u64::wrapping_add));
+        let mut flows = self.pending.borrow_mut();
         let flow = flows.entry(peer.region).or_default();
         flow.load += peer.load;
         flow.seconds = flow.seconds.max(seconds.min(SECONDS_MAX));
     }
 
+    /// Returns the load of all peers since the node started.
+    pub(crate) fn total(&self) -> Load {
+        self.total.get()
+    }
+
     /// Fills in the flow of a store heartbeat that covers `seconds`. As in TiKV, it includes the writes of followers.
     pub(crate) fn drain_into(&self, stats: &mut pdpb::StoreStats, seconds: u64) {
-        let mut flows = self.0.borrow_mut();
+        let mut flows = self.pending.borrow_mut();
         let peers: Vec<(RegionId, Load)> = flows.iter_mut().map(|(id, flow)| (*id, flow.take(seconds))).collect();
         flows.retain(|_, flow| flow.load != Load::default());
         let mut total = Load::default();

@@ -68,6 +68,14 @@ base::metrics! {
 }
 
 impl PdStreamMetrics {
+    /// Returns the counts of the responses that have occurred, under TiKV's names for their kinds.
+    pub(crate) fn tikv_responses(&self) -> impl Iterator<Item = ([String; 1], u64)> {
+        let counts = Kind::ALL.into_iter().zip(self.responses_total.iter().map(Cell::get));
+        counts.filter(|(_, count)| *count > 0).map(|((kind, name), count)| {
+            ([if kind == Kind::Empty { "noop".to_owned() } else { name.replace('_', " ") }], count)
+        })
+    }
+
     fn count(cell: &Cell<u64>) {
         cell.set(cell.get() + 1);
     }

@@ -1,5 +1,7 @@
 //! Collects `/metrics` from all cores, and declares the metrics that are computed at scrape time.
 
+mod tikv;
+
 use base::CoreId;
 use base::metrics::{Family, Samples};
 use engine::rocks::{CallCounts, with_call_counts};
@@ -75,12 +77,6 @@ base::metrics! {
 }
 
 base::metrics! {
-    const CPU_QUOTA("tikv_server_", []) = |cores: u64| {
-        Gauge cpu_cores_quota "The number of cores, from which TiDB's `CALIBRATE RESOURCE` estimates capacity." = *cores;
-    }
-}
-
-base::metrics! {
     const BACKGROUND_IO("basalt_background_io_", []) = |budget: engine::DiskBudget| {
         Counter bytes_total "Bytes that background work has taken from the disk budget." = budget.bytes_total();
         Gauge limit_bytes "The disk budget per second; 0 while it is unlimited." = budget.limit().unwrap_or(0);
@@ -111,10 +107,11 @@ pub fn metric_families() -> Vec<Family> {
         THREAD.describe(),
         MEMORY.describe(),
         PROCESS.describe(),
+        diagnostics::process::metric_families(),
         ENCRYPTION_METRICS.describe(),
         TLS_RELOAD_METRICS.describe(),
     ];
-    [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe(), CPU_QUOTA.describe()]
+    [shard.concat(), core.concat(), coordinator.concat(), process.concat(), IDENTITY.describe(), tikv::describe()]
         .concat()
 }
 
@@ -131,6 +128,7 @@ pub(crate) fn core_metrics(
     families.extend(with_call_counts(|calls| CallCounts::TABLE.read(calls, &[core])));
     families.extend(NetMetrics::TABLE.read(net, &[core]));
     families.extend(service.read_metrics(core));
+    families.extend(tikv::read(host, coordinator));
     for shard in host.shards() {
         let labels = [core, &shard.ctx.id.0.to_string()];
         families.extend(ShardMetrics::TABLE.read(&shard.ctx.metrics, &labels));
@@ -150,11 +148,17 @@ pub(crate) fn core_metrics(
 
 impl Status {
     pub(super) async fn metrics(&self) -> String {
-        let mut families = Vec::new();
+        let (mut families, mut totals, mut is_complete) = (Vec::new(), tikv::Totals::default(), true);
         for core in 0..self.host.node.mailboxes.len() {
             let (reply, response) = reply();
             self.host.control(CoreId(core as u16), Control::Metrics { reply });
-            families.extend(response.wait().await.unwrap_or_default());
+            let of_core = response.wait().await;
+            is_complete &= of_core.is_some();
+            families.extend(of_core.into_iter().flatten().filter_map(|family| totals.absorb(family)));
+        }
+        // A partial sum would look like a counter reset, or like a node that has lost its leaders.
+        if is_complete {
+            families.extend(totals.into_families());
         }
         // The status port's other counters would mix scrapes into the sums of client traffic.
         let port = NetMetrics::TABLE.with("basalt_net_", &["core", "port"]).read(&self.port, &["0", "status"]);
@@ -170,7 +174,7 @@ impl Status {
         families.extend(PROCESS.read(&(), &[]));
         families.extend(ENCRYPTION_METRICS.read(&crate::encryption::report(&self.node, &self.host), &[]));
         families.extend(IDENTITY.read(&self.ident, &[]));
-        families.extend(CPU_QUOTA.read(&(self.host.node.mailboxes.len() as u64), &[]));
+        families.extend(diagnostics::process::read_metrics());
         net::encode_metrics(&families)
     }
 }

@@ -24,6 +24,7 @@ use super::burst::Burst;
 use crate::TikvService;
 use crate::request::{CANCELLATION_POLL, Request};
 use crate::state::metrics::count;
+use crate::state::tikv_metrics::Failure;
 use crate::types::header::Header;
 use crate::types::response::encode_region_error;
 use crate::types::tracker::Tracker;
@@ -52,10 +53,24 @@ impl TikvService {
         if command::must_finish(tag) { Box::pin(executor::spawn_local(Class::Foreground, work)) } else { work }
     }
 
+    /// Returns the response to a request that admission control rejects.
+    pub(super) fn reject(
+        &self,
+        tag: u32,
+        body: &[u8],
+        header: &Header,
+        queued: Instant,
+        now: Instant,
+    ) -> Option<Bytes> {
+        let rejection = self.admission.reject(tag, body, header, queued, now)?;
+        self.metrics.tikv().count_failure(tag, Failure::Busy, &Tracker::default());
+        Some(rejection)
+    }
+
     /// Admits and serves a request on this core.
     async fn serve(self: &Rc<Self>, tag: u32, body: Bytes, header: &Header, times: RequestTimes) -> RemoteResponse {
         let now = executor::now();
-        if let Some(rejection) = self.admission.reject(tag, &body, header, times.queued, now) {
+        if let Some(rejection) = self.reject(tag, &body, header, times.queued, now) {
             return RemoteResponse::Bytes(rejection);
         }
         if matches!(tag, tag::RAW_GET | tag::GET)
@@ -229,7 +244,7 @@ fn admit_and_serve(service: &Rc<TikvService>, from: CoreId, request: Remote, now
 
 /// Returns whether a request may start. Otherwise responds with the rejection.
 fn admit_remote(service: &TikvService, from: CoreId, (request, header): &Remote, now: Instant) -> bool {
-    let rejection = service.admission.reject(request.tag, &request.body, header, request.times.queued, now);
+    let rejection = service.reject(request.tag, &request.body, header, request.times.queued, now);
     rejection.map(|response| service.host.reply(from, request.token, RemoteResponse::Bytes(response))).is_none()
 }
 

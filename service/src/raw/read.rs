@@ -29,7 +29,7 @@ impl Request {
         }
         let shard = self.shard(context)?;
         let read = shard::read::replica_read(&shard, context).await?;
-        self.tracker.snapshot = executor::now();
+        self.tracker.record_snapshot();
         Ok((shard, read))
     }
 

@@ -28,11 +28,13 @@ use proto::rpc::LocalFuture;
 
 use crate::TikvService;
 use crate::state::metrics::count;
+use crate::state::tikv_metrics::Failure;
 use crate::types::errors::region_error;
 use crate::types::header::effective_priority;
 use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, ErrorResponse, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
+use crate::types::undetermined;
 use engine::{RegionView, Tier};
 use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, Row, Shard, check_store};
 
@@ -139,7 +141,10 @@ impl Request {
                 let decoded = if is_large { Box::pin(self.in_pool(Class::Foreground, decode)).await } else { decode() };
                 let message = match decoded {
                     Ok(message) => message,
-                    Err(error) => return RemoteResponse::Malformed(error.to_string()),
+                    Err(error) => {
+                        service.metrics.count_failed_call(tag);
+                        return RemoteResponse::Malformed(error.to_string());
+                    }
                 };
                 self.tracker.started = executor::now();
                 let (outcome, suspended) = cost::with_suspended_time(pin!(handler(self, message))).await;
@@ -153,6 +158,7 @@ impl Request {
         };
         let now = executor::now();
         service.admission.record_replication(1, &self.tracker);
+        let failure = outcome.as_ref().err().map(Failure::of);
         let response = match outcome {
             Ok(mut response) => {
                 if let Some(details) = response.exec_details() {
@@ -174,6 +180,9 @@ impl Request {
             }
             Err(CommandError::Region(RegionError::Undetermined)) => {
                 count(&self.service.metrics.undetermined);
+                if undetermined::response(tag).is_err() {
+                    service.metrics.count_failed_call(tag);
+                }
                 self.observe(tag, 1, now);
                 return RemoteResponse::Undetermined;
             }
@@ -201,6 +210,9 @@ impl Request {
             },
             Err(CommandError::Key(error)) => R::key(*error),
         };
+        if let Some(failure) = failure {
+            service.metrics.tikv().count_failure(tag, failure, &self.tracker);
+        }
         self.observe(tag, 1, now);
         // Most responses are known to be small without being measured.
         let expected = self.reservation.bytes().max(self.tracker.bytes);
@@ -297,7 +309,7 @@ impl Request {
         let shard = self.shard(context)?;
         shard::read::wait_for_lease(&shard, RegionId(context.region_id)).await?;
         let read = shard.read(context, ts)?;
-        self.tracker.snapshot = executor::now();
+        self.tracker.record_snapshot();
         Ok((shard, read))
     }
 

@@ -4,12 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use base::Instant;
-use base::metrics::{Family, Samples};
+use base::metrics::{Family, LatencyHistogram, Samples};
 use proto::tipb::ScalarFuncSig;
-use shard::LatencyHistogram;
 
 use super::backup_metrics::BackupMetrics;
 use super::cdc_metrics::CdcMetrics;
+use super::tikv_metrics::{TIKV, TikvMetrics, storage_command};
 use crate::TikvService;
 use crate::state::admission::Admission;
 use crate::types::command;
@@ -23,6 +23,9 @@ struct PerCommand {
     stages: [LatencyHistogram; Stage::NAMES.len()],
     /// How often each scalar function has appeared in a coprocessor plan.
     signatures: RefCell<BTreeMap<i32, u64>>,
+    /// Calls that got no regular response, by tag.
+    failed_calls: RefCell<BTreeMap<u32, u64>>,
+    tikv: TikvMetrics,
 }
 
 base::metrics! {
@@ -59,6 +62,14 @@ base::metrics! {
 }
 
 base::metrics! {
+    const CALLS("tikv_", []) = |metrics: ServiceMetrics| {
+        Counter storage_command_total["type"] "Raw and transactional commands." = metrics.storage_commands();
+        Counter grpc_msg_fail_total["type"] "Commands that failed to decode, and prewrites and commits with an undetermined result."
+            = metrics.failed_calls();
+    }
+}
+
+base::metrics! {
     const COPROCESSOR("basalt_coprocessor_", ["core"]) = |metrics: ServiceMetrics| {
         Counter signatures_total["signature"] "Scalar functions in the plans of coprocessor requests." = metrics.signatures();
     }
@@ -73,13 +84,15 @@ impl TikvService {
             CdcMetrics::TABLE.describe(),
             USAGE.describe(),
             LATENCY.describe(),
+            CALLS.describe(),
+            TIKV.describe(),
             COPROCESSOR.describe(),
             Admission::metric_families(),
         ]
         .concat()
     }
 
-    /// Reads the service's metrics and labels them with `core`.
+    /// Reads the service's metrics. Those without the label `core` must be added up over the cores.
     pub fn read_metrics(&self, core: &str) -> Vec<Family> {
         let admission = self.admission.read_metrics(core);
         let (cells, core) = (&self.metrics, &[core]);
@@ -89,6 +102,8 @@ impl TikvService {
             CdcMetrics::TABLE.read(&self.cdc, core),
             USAGE.read(self, core),
             LATENCY.read(cells, core),
+            CALLS.read(cells, &[]),
+            TIKV.read(cells.tikv(), &[]),
             COPROCESSOR.read(cells, core),
             admission,
         ]
@@ -107,6 +122,25 @@ impl ServiceMetrics {
         let (elapsed, stages) = (now.since(tracker.arrived), tracker.all_stages());
         latencies.observe(elapsed, requests as u64);
         stages.iter().for_each(|(index, time)| self.commands.stages[index].observe(time, requests as u64));
+        self.tikv().observe(tag, requests as u64, tracker, now);
+    }
+
+    pub(crate) fn tikv(&self) -> &TikvMetrics {
+        &self.commands.tikv
+    }
+
+    pub(crate) fn count_failed_call(&self, tag: u32) {
+        *self.commands.failed_calls.borrow_mut().entry(tag).or_default() += 1;
+    }
+
+    fn failed_calls(&self) -> Samples {
+        let calls = self.commands.failed_calls.borrow();
+        Samples::labelled(calls.iter().map(|(tag, count)| ([snake_case(command::name(*tag))], *count)))
+    }
+
+    fn storage_commands(&self) -> Samples {
+        let commands = command::tags().zip(&self.commands.latencies);
+        Samples::labelled(commands.filter_map(|(tag, latencies)| Some(([storage_command(tag)?], latencies.count()))))
     }
 
     /// Returns the latencies of the commands, in index order.

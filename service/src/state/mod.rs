@@ -10,6 +10,7 @@ pub(crate) mod intake;
 pub(crate) mod metrics;
 pub(crate) mod request_stats;
 pub(crate) mod stale_reads;
+pub(crate) mod tikv_metrics;
 pub(crate) mod time_zone;
 pub(crate) mod waiter_manager;
 

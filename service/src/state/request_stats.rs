@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use base::Instant;
+use base::metrics::LatencyHistogram;
 use proto::corepb;
-use shard::LatencyHistogram;
 
 use super::admission;
 use crate::TikvService;

@@ -48,6 +48,7 @@ impl Request {
         } else {
             self.snapshot_at(context, &options, ranges).await?
         };
+        self.service.metrics.tikv().observe_coprocessor_wait(message.tp, executor::now().since(self.tracker.arrived));
         let (lower, upper) = encode_range(&start, &end);
         check_covers(&read, &lower, &upper)?;
         self.sample_range(&read, &lower, &upper);

@@ -67,7 +67,13 @@ impl TxnGetGroup {
         arrived: Instant,
         may_copy: impl FnOnce(usize) -> bool,
     ) -> Option<Bytes> {
-        self.request.tracker = Tracker { arrived, started: self.now, snapshot: self.now, ..Tracker::default() };
+        self.request.tracker = Tracker {
+            arrived,
+            started: self.now,
+            snapshot: self.now,
+            snapshot_wait: Some(std::time::Duration::ZERO),
+            ..Tracker::default()
+        };
         if self.request.deadline_of(&self.context).is_some_and(|deadline| self.now >= deadline) {
             return None;
         }

@@ -17,6 +17,8 @@ pub(crate) struct Tracker {
     pub(crate) started: Instant,
     /// When its engine snapshot was taken.
     pub(crate) snapshot: Instant,
+    /// How long it waited for its first snapshot.
+    pub(crate) snapshot_wait: Option<Duration>,
     /// How long its task did not run after `started`.
     pub(crate) suspended: Duration,
     /// The work of other tasks and threads for it.
@@ -35,6 +37,11 @@ pub(crate) struct Tracker {
 }
 
 impl Tracker {
+    pub(crate) fn record_snapshot(&mut self) {
+        self.snapshot = executor::now();
+        self.snapshot_wait.get_or_insert(self.snapshot.since(self.started.max(self.stages.last_end)));
+    }
+
     pub(crate) fn record_write(&mut self, done: &WriteResponse) {
         self.write = Some((done.proposed, done.persisted, done.applied));
         let stages = &mut self.stages;

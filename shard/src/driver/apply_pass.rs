@@ -107,6 +107,9 @@ impl<'a> ApplyPass<'a> {
             }
         }
         self.write_pass().await?;
+        if bytes > 0 {
+            self.shard.ctx.metrics.raft().applies.observe(executor::now().since(self.started), 1);
+        }
         Ok(self.txn_bytes)
     }
 

@@ -119,7 +119,9 @@ impl RaftLoop {
             for input in inputs {
                 self.step(input).await?;
             }
+            let stepped = executor::now();
             self.drain_effects().await?;
+            shard.ctx.metrics.raft().readies.observe(executor::now().since(stepped));
             self.overtaker.end_turn(shard).await?;
             // The gate is closed while SSTs are ingested or dropped. It may then defer the entries that merges and
             // migrations wait for.
@@ -247,6 +249,9 @@ impl RaftLoop {
             PeerInput::Unreachable { region, peer } => {
                 if let Some(local) = shard.peers.borrow_mut().get_mut(&region) {
                     local.raft.handle(RaftInput::Unreachable { peer });
+                    if let Some(remote) = local.meta.region.peers.iter().find(|remote| remote.id == peer.0) {
+                        *shard.ctx.metrics.raft().unreachable.borrow_mut().entry(remote.store_id).or_default() += 1;
+                    }
                 }
             }
         }
@@ -276,7 +281,7 @@ impl RaftLoop {
     }
 
     fn step_tick(&mut self) {
-        let shard = &self.shard;
+        let (shard, started) = (&self.shard, executor::now());
         shard.inbox.start_tick();
         shard.read_cache.release_snapshot();
         self.merges.recheck();
@@ -286,6 +291,7 @@ impl RaftLoop {
             check_leader_missing(shard, peer);
             tick_peer(&shard.ctx, peer, &mut self.ready);
         });
+        shard.ctx.metrics.raft().ticks.observe(executor::now().since(started));
         if tick_repairs(shard)
             && !self.is_engine_busy()
             && !self.overtaker.is_marked()

@@ -53,6 +53,11 @@ impl PeerState {
         if has_period_ended {
             lag.due_index = std::mem::replace(&mut lag.next_due_index, self.raft.committed());
             lag.period_end = now + LAG_PERIOD;
+            // The matched index is 0 until a follower has responded to this leader.
+            let matched = self.meta.region.peers.iter().filter_map(|peer| self.raft.matched(PeerId(peer.id)));
+            if let Some(slowest) = matched.filter(|index| *index > 0).min() {
+                ctx.metrics.raft().log_lag.observe(self.raft.last_index().saturating_sub(slowest));
+            }
         }
         if has_period_ended || self.replication.reported_pending > 0 {
             self.report_if_pending_changed(ctx);

@@ -53,6 +53,11 @@ impl PeerState {
         let pending = self.pending_peers(ctx);
         self.replication.reported_pending = pending.len();
         let traffic = std::mem::replace(&mut self.activity.traffic, Traffic::start());
+        let metrics = ctx.metrics.raft();
+        metrics.region_bytes.observe(self.meta.approximate_bytes);
+        metrics.region_keys.observe(self.meta.approximate_keys);
+        metrics.written_bytes.observe(traffic.bytes_written);
+        metrics.written_keys.observe(traffic.keys_written);
         RegionReport {
             shard,
             region: (*self.meta.region).clone(),

@@ -1,8 +1,10 @@
 //! A shard's counters.
 
-pub(crate) use base::metrics::add;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 
-use super::histogram::LatencyHistogram;
+pub(crate) use base::metrics::add;
+use base::metrics::{LatencyHistogram, LongLatencyHistogram, SizeHistogram};
 
 base::metrics! {
     /// Counters of one shard.
@@ -63,13 +65,33 @@ base::metrics! {
         Gauge log_unflushed_bytes "Bytes of log that a restart would replay.";
         Gauge import_staged_files "Files of the whole node that wait to be ingested. Only shard 0 counts them.";
         Gauge inbox_bytes "Bytes of proposals in the inbox.";
-        ..log_syncs: LatencyHistogram
+        ..raft: RaftMetrics
     }
 }
 
+/// The histograms and labelled counters of a shard's Raft loop.
+#[derive(Debug, Default)]
+pub(crate) struct RaftMetrics {
+    log_syncs: LatencyHistogram,
+    pub(crate) applies: LatencyHistogram,
+    pub(crate) readies: LongLatencyHistogram,
+    pub(crate) ticks: LongLatencyHistogram,
+    pub(crate) log_lag: SizeHistogram<2, 20>,
+    pub(crate) region_bytes: SizeHistogram<{ 1 << 20 }, 20>,
+    pub(crate) region_keys: SizeHistogram<1, 30>,
+    pub(crate) written_bytes: SizeHistogram<256, 24>,
+    pub(crate) written_keys: SizeHistogram<1, 24>,
+    /// How often a peer was reported unreachable, by its store.
+    pub(crate) unreachable: RefCell<BTreeMap<u64, u64>>,
+}
+
 impl ShardMetrics {
+    pub(crate) fn raft(&self) -> &RaftMetrics {
+        &self.raft
+    }
+
     /// Returns the durations of the log commits, for leaders and followers alike.
     pub fn log_syncs(&self) -> &LatencyHistogram {
-        &self.log_syncs
+        &self.raft.log_syncs
     }
 }

@@ -10,7 +10,6 @@ pub(crate) mod disk_usage;
 pub(crate) mod error;
 mod follower_limits;
 pub(crate) mod gc_backlog;
-pub(crate) mod histogram;
 pub(crate) mod injected_bug;
 pub(crate) mod key_limit;
 pub(crate) mod key_ranges;

@@ -93,7 +93,7 @@ fn body_of(received: &Received) -> Option<&Bytes> {
 /// Returns whether a local command may start. Otherwise responds with the rejection.
 fn admit(stream: &Stream, Received { command, header, arrived }: &Received, now: Instant) -> bool {
     let header = header.unwrap_or_default();
-    let rejection = stream.service.admission.reject(command.tag, &command.body, &header, *arrived, now);
+    let rejection = stream.service.reject(command.tag, &command.body, &header, *arrived, now);
     rejection.map(|response| stream.respond(command.id, command.tag, response)).is_none()
 }
 
