@@ -5,7 +5,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
-use super::console::Console;
+use super::console::{Console, note};
 use super::output::{Format, display, items, render, table};
 use super::pd_api::{get, post, url_escape};
 
@@ -29,6 +29,9 @@ pub(super) async fn run(command: KeyspaceCommand, cluster: &Cluster, console: &C
         KeyspaceCommand::Create { name } => post(PATH, json!({ "name": name })),
     };
     let keyspace = cluster.http(&request).await?;
+    if request.method == "POST" && cluster.is_api_v2().await.is_ok_and(|is_v2| !is_v2) {
+        note("no client can use this keyspace, because the cluster has API V1; keyspaces need storage.api-version = 2");
+    }
     console.result(&keyspace, &render(Format::Fields, &keyspace))
 }
 

@@ -13,6 +13,7 @@ mod keys;
 mod keyspaces;
 mod labels;
 mod lists;
+mod notes;
 mod output;
 mod pd_api;
 mod rebuild;
@@ -39,7 +40,7 @@ use pd_api::{PdCommand, PdRequest};
 #[derive(clap::Args)]
 pub struct CtlArgs {
     /// Comma-separated PD addresses.
-    #[arg(long, short = 'u', value_delimiter = ',', default_value = "127.0.0.1:2379", env = "BASALT_PD")]
+    #[arg(long, short = 'u', global = true, value_delimiter = ',', default_value = "127.0.0.1:2379", env = "BASALT_PD")]
     pd: Vec<String>,
     /// Print the result as one JSON document.
     #[arg(long, global = true)]
@@ -59,7 +60,7 @@ pub struct CtlArgs {
 enum CtlCommand {
     /// Check PD's members, the stores and the regions. Names what is wrong, and then fails.
     Health,
-    /// List the stores with their addresses, version and state.
+    /// List the stores with their addresses, version and state, including tombstones. `store` shows their load.
     Stores,
     /// Show the encryption method of each store and PD member, and how much of its data is still plain text.
     Encryption,
@@ -166,7 +167,9 @@ async fn show(request: &PdRequest, cluster: &Cluster, console: &Console) -> Resu
     let response = cluster.http(request).await?;
     // For a missing region, PD returns one with ID 0.
     ensure!(request.format != Format::Region || response["id"].as_u64() > Some(0), "region not found");
-    console.result(&response, &output::render(request.format, &response))
+    console.result(&response, &output::render(request.format, &response))?;
+    notes::explain(request, &response, cluster).await;
+    Ok(())
 }
 
 fn completions(shell: Shell, mut command_line: clap::Command, console: &Console) -> Result<()> {

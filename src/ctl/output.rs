@@ -81,19 +81,31 @@ pub(super) fn render(format: Format, response: &Value) -> String {
 
 const STORES: &[&str] = &["id", "address", "state", "leaders", "regions", "capacity", "available", "weights", "labels"];
 
+/// Returns whether PD's leader has had no heartbeat from a store.
+fn lacks_report(item: &Value) -> bool {
+    item["status"]["capacity"] == "0B"
+}
+
+/// Returns whether a store may lead more regions than PD has counted.
+pub(super) fn may_lead_more(item: &Value) -> bool {
+    item["status"]["unknown_leader_count"].as_u64() > Some(0)
+        || (lacks_report(item) && item["store"]["state_name"] == "Up")
+}
+
 fn store_row(item: &Value) -> Vec<String> {
     let (store, status) = (&item["store"], &item["status"]);
     let labels: Vec<String> = items(&store["labels"])
         .map(|label| format!("{}={}", display(&label["key"]), display(&label["value"])))
         .collect();
+    let space = |name: &str| if lacks_report(item) { "?".to_owned() } else { display(&status[name]) };
     vec![
         display(&store["id"]),
         display(&store["address"]),
         display(&store["state_name"]),
-        display(&status["leader_count"]),
+        display(&status["leader_count"]) + if may_lead_more(item) { "+?" } else { "" },
         display(&status["region_count"]),
-        display(&status["capacity"]),
-        display(&status["available"]),
+        space("capacity"),
+        space("available"),
         format!("{}/{}", display(&status["leader_weight"]), display(&status["region_weight"])),
         labels.join(","),
     ]

@@ -21,7 +21,7 @@ pub(super) struct PdRequest {
 
 #[derive(Subcommand)]
 pub(super) enum PdCommand {
-    /// Show, label, limit and remove stores. Lists them by default.
+    /// Show, label, limit and remove stores. Lists their load by default; `stores` lists their versions.
     #[command(disable_help_subcommand = true)]
     Store {
         /// Store to show or to label.

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 from client.ctl import Ctl
 from client.patience import wait_for
-from client.process import stopped
+from client.process import binary, stopped
 
 READ_ONLY = [
     "health",
@@ -121,3 +121,34 @@ def test_health_and_stores_show_a_killed_and_a_hung_node(start):
             assert problems(ctl) == [*down, ("regions-unavailable", [region["id"]])]
             wait_for("PD to notice", lambda: ctl("stores").count("Disconnected") == 2)
         wait_for("a quorum", lambda: problems(ctl) == [down[0], ("regions-under-replicated", [region["id"]])])
+
+
+def test_a_keyspace_under_api_v1_is_created_with_a_note(ctl):
+    done = ctl.run("keyspace", "create", "unusable")
+    assert done.returncode == 0 and "storage.api-version = 2" in done.stderr
+
+
+def test_the_rule_that_blocks_a_drain_is_named(start, tmp_path):
+    with start("ctl-drain", nodes=2) as cluster:
+        ctl, store = Ctl(cluster.pd_address), str(cluster.stores[0].id)
+        ctl("config", "set", "max-replicas", "1")
+        ctl("store", "label", store, "disk=ssd")
+        constraints = [{"key": "disk", "op": "in", "values": ["ssd"]}]
+        rule = {"id": "ssd", "role": "voter", "count": 1, "label_constraints": constraints}
+        bundle = {"group_id": "fast", "group_index": 1, "group_override": True, "rules": [rule]}
+        (tmp_path / "rules.json").write_text(json.dumps(bundle))
+        ctl("rule", "set", str(tmp_path / "rules.json"))
+        wait_for("the rule to be met", lambda: ctl("rule", "status") == "REPLICATED\n")
+        ctl("store", "delete", store)
+        wait_for("the rule in the health report", lambda: "fast/ssd" in ctl.run("health").stdout)
+        done = ctl.run("rule", "status")
+        assert done.stdout == "PENDING\n" and "fast/ssd" in done.stderr
+
+
+def test_the_pd_flag_overrides_the_environment_in_any_position(cluster, ctl, monkeypatch):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("BASALT_PD", f"127.0.0.1:{closed.getsockname()[1]}")
+        assert cluster.pd_address in ctl("member", "list")
+        command = [binary(), "ctl", "member", "list", "--pd", cluster.pd_address]
+        assert cluster.pd_address in subprocess.check_output(command, text=True)

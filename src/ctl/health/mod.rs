@@ -111,7 +111,7 @@ async fn check(cluster: &Cluster, report: &mut Report) {
         report.unchecked("the comparisons of replicas", &error);
     }
     if let Err(error) = Box::pin(notices::check(cluster, report)).await {
-        report.unchecked("the log backup and the change feeds", &error);
+        report.unchecked("the log backup, the change feeds and GC", &error);
     }
 }
 

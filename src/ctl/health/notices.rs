@@ -1,10 +1,12 @@
-//! The state of the log backup, and what the nodes report about change feeds and GC.
+//! The state of the log backup, what the nodes report about change feeds and GC, and an unfinished recovery of PD.
 
 use anyhow::{Result, anyhow};
 use pd_client::Notice;
 
 use super::{Finding, PROBE_TIMEOUT, Report};
 use crate::ctl::cluster::Cluster;
+use crate::ctl::output::{Format, items};
+use crate::ctl::pd_api::get;
 
 /// A newer node may report others.
 const KINDS: [&str; 6] =
@@ -20,7 +22,10 @@ pub(super) async fn check(cluster: &Cluster, report: &mut Report) -> Result<()> 
     };
     let notices =
         executor::timeout(5 * PROBE_TIMEOUT, fetch).await.map_err(|_| anyhow!("PD did not respond in time"))??;
-    for Notice { kind, is_problem, message } in notices {
+    let safe_points = cluster.http(&get("/gc/safepoint", Format::Fields)).await?;
+    let recovery = items(&safe_points["service_gc_safe_points"])
+        .find_map(|point| pd::recovery_notice(point["service_id"].as_str()?, point["expired_at"].as_i64()?));
+    for Notice { kind, is_problem, message } in notices.into_iter().chain(recovery) {
         let finding = Finding {
             kind: KINDS.into_iter().find(|known| *known == kind).unwrap_or("other"),
             ids: Vec::new(),

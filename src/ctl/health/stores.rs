@@ -126,7 +126,9 @@ impl Stores {
         let (total, up) = (self.stores.len(), self.alive().len());
         report.section("stores", json!({ "total": total, "up": up }), &format!("{up} of {total} up"));
         if total == 0 {
-            let message = "the cluster has no stores; start a node".to_owned();
+            let message = "PD knows no stores; if it has lost its data, start no empty node, and run `basalt ctl \
+                           recover-pd`; if the cluster is new, start a node"
+                .to_owned();
             report.problems.push(Finding { kind: "no-stores", ids: Vec::new(), message });
         }
         for store in &self.stores {

@@ -75,7 +75,7 @@ impl KeyArgs {
 
 impl Cluster {
     /// Learns the API version from the first store that responds. PD does not know it.
-    async fn is_api_v2(&self) -> Result<bool> {
+    pub(in crate::ctl) async fn is_api_v2(&self) -> Result<bool> {
         let request = pdpb::GetAllStoresRequest { header: self.header(), exclude_tombstone_stores: true };
         let stores = self.pd.get_all_stores(rpc_context(), &request).await?.stores;
         let probes = stores.iter().map(|store| self.is_api_v2_at(&store.address));

@@ -1,0 +1,25 @@
+//! Explains those of PD's responses that are easy to misread. The notes go to standard error.
+
+use serde_json::Value;
+
+use super::cluster::Cluster;
+use super::console::note;
+use super::output::{Format, display, items, may_lead_more};
+use super::pd_api::PdRequest;
+
+/// Prints the notes on `response`, if it needs any.
+pub(super) async fn explain(request: &PdRequest, response: &Value, cluster: &Cluster) {
+    if request.format == Format::Stores && items(&response["stores"]).any(may_lead_more) {
+        note("`?` marks what PD has yet to learn from heartbeats, as after its restart; repeat the command");
+    }
+    if request.path.starts_with("/regions/replicated") && response == "PENDING" {
+        note("a rule cannot be met: no connected store with free space suits it, or its leader's store is unavailable");
+        // The command has its result even if this request fails.
+        for item in cluster.all_stores().await.unwrap_or_default() {
+            let obstacle = display(&item["status"]["evacuation"]["blocked_by"]);
+            if !obstacle.is_empty() {
+                note(&format!("store {} cannot be emptied: {obstacle}", item["store"]["id"]));
+            }
+        }
+    }
+}
