@@ -162,3 +162,16 @@ def test_a_range_with_expired_keys_is_still_compared(start, tmp_path):
         wait_for("the key to expire", lambda: not raw_read(cluster, [b"k0100-brief"]))
         assert succeeds(cluster, "restore", "--storage", tmp_path)["verified_ranges"] == 1
         assert raw_read(cluster, [*lasting, b"k0100-brief"]) == lasting
+
+
+def test_keys_of_api_v1_are_refused_before_any_is_restored(start, tmp_path):
+    with start("other-api-source") as cluster:
+        write(cluster, {b"m1": b"fits", b"rose": b"looks raw", b"user": b"has no mode"})
+        succeeds(cluster, "backup", "--storage", tmp_path)
+    with with_keyspaces(start, "other-api-target") as cluster:
+        restore = ("restore", "--storage", tmp_path)
+        for selection in (), ("--end", "s"), ("--start", "s"):
+            assert "the backup has API V1, but the cluster has V2" in fails(cluster, *restore, *selection)
+        # TiDB's keys are the same in both versions. The restore also shows that their range is still empty.
+        assert succeeds(cluster, *restore, "--end", "p")["ranges"] == 1
+        assert Ctl(cluster.pd_address, "--txn", "--api-version=1")("get", "m1") == "fits\n"

@@ -24,6 +24,8 @@ use crate::{Mode, Result};
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);
 /// How long a store that did not respond is left out, so that not every piece waits for its timeout.
 const UNREACHABLE_PAUSE: Duration = Duration::from_secs(30);
+/// A store's words for a key that its API version does not allow.
+const WRONG_KEY_MODE: &str = "mode does not match the API versions";
 
 /// Returns a new identity for staged files.
 pub(super) fn new_uuid() -> Result<Bytes> {
@@ -100,11 +102,15 @@ impl Run<'_> {
         let uuid = new_uuid()?;
         let visit = async |region: &Region, keys: &KeyRange| {
             let request = self.download_request(file, &part, &self.sst_meta(&uuid, region, keys), 0);
-            self.download(region.leader.store_id, &request).await.map_err(|failure| failure.at(region.leader.store_id))
+            match self.download(region.leader.store_id, &request).await {
+                Ok(staged) => Ok(staged.is_some()),
+                Err(Failure::Unknown(message)) if message.contains(WRONG_KEY_MODE) => Ok(true),
+                Err(failure) => Err(failure.at(region.leader.store_id)),
+            }
         };
-        let mut walk = self.cluster.walk("look for keyspaces in the backup", self.scope.stored(&part.target));
-        while let Some(staged) = walk.next(&visit).await? {
-            if staged.is_some() {
+        let mut walk = self.cluster.walk("look for keys in the backup", self.scope.stored(&part.target));
+        while let Some(has_keys) = walk.next(&visit).await? {
+            if has_keys {
                 return Ok(true);
             }
         }

@@ -41,6 +41,7 @@ use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
 use crate::cluster::guard::{guarded, interruption, keep, tidy};
 use crate::manifest::{self, Manifest, Piece};
+use crate::range::{Gaps, KeyRange};
 use crate::scope::Scope;
 use crate::verify::verify_files;
 use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};
@@ -145,7 +146,8 @@ pub async fn restore(
         unreachable_stores,
     };
     run.refuse_subscribers().await?;
-    run.refuse_unmatched(&placement, &all_pieces).await?;
+    run.refuse_keys_of_other_api(&source, &placement, &all_pieces).await?;
+    run.refuse_unmatched(&placement.unmatched, &all_pieces).await?;
     let mut changes = None;
     if let Some(replay) = replay {
         // Sorting blocks, so it must precede the claim. It takes long, so a range that is not empty is refused first.
@@ -163,20 +165,42 @@ pub async fn restore(
 }
 
 fn check_api(cluster: &Cluster, source: &Scope) -> Result<()> {
-    // br records API V1 for the transactional data of any cluster. The stores refuse keys that do not fit.
+    // br records API V1 for the transactional data of any cluster. Its keys are checked later.
     let is_br_txn = (source.mode, source.api, cluster.api) == (Mode::Txn, ApiVersion::V1, ApiVersion::V2);
     if source.api != cluster.api && !is_br_txn {
-        let (source, target) = (source.api.as_str_name(), cluster.api.as_str_name());
-        let remedy = "restore into a cluster with the source's storage.api-version and storage.enable-ttl";
-        return Err(Error::Invalid(format!("the backup has API {source}, but the cluster has {target}; {remedy}")));
+        return Err(Error::Invalid(api_mismatch(cluster, source)));
     }
     Ok(())
 }
 
+fn api_mismatch(cluster: &Cluster, source: &Scope) -> String {
+    let (source, target) = (source.api.as_str_name(), cluster.api.as_str_name());
+    let remedy = "restore into a cluster with the source's storage.api-version and storage.enable-ttl";
+    format!("the backup has API {source}, but the cluster has {target}; {remedy}")
+}
+
 impl Run<'_> {
-    /// Fails if the backup has a selected key for which the target has no keyspace.
-    async fn refuse_unmatched(&self, placement: &Placement, pieces: &[Piece<'_>]) -> Result<()> {
-        for (range, why) in &placement.unmatched {
+    /// Fails if a backup of another API version has a selected key that the target's clients could not read.
+    async fn refuse_keys_of_other_api(
+        &self,
+        source: &Scope,
+        placement: &Placement,
+        pieces: &[Piece<'_>],
+    ) -> Result<()> {
+        if source.api == self.scope.api {
+            return Ok(());
+        }
+        let mut unreadable = Gaps::new(&placement.selected);
+        for part in self.scope.readable_parts(&placement.selected) {
+            unreadable.fill(&part);
+        }
+        let ranges: Vec<_> = unreadable.iter().map(|range| (range, api_mismatch(self.cluster, source))).collect();
+        self.refuse_unmatched(&ranges, pieces).await
+    }
+
+    /// Fails with a range's message if the backup has a key in that range.
+    async fn refuse_unmatched(&self, ranges: &[(KeyRange, String)], pieces: &[Piece<'_>]) -> Result<()> {
+        for (range, why) in ranges {
             for piece in range.overlapping(pieces, |piece| &piece.range) {
                 if self.has_keys_in(piece, range).await? {
                     return Err(Error::Invalid(why.clone()));
