@@ -5,6 +5,9 @@ import { clock, compact, duration } from "./format.js";
 
 /** @typedef {{ label: string, color: string, dashed?: boolean, pick: (point: Point) => number | null }} Line */
 
+/** The least distance of two time labels, in pixels. Half of the last one may lie beyond the end of the axis. */
+const TIME_LABEL_WIDTH = 80;
+
 /** @type {(options: uPlot.Axis) => uPlot.Axis} */
 export function axis(options) {
   const lines = { stroke: () => color("border"), width: 1 };
@@ -13,7 +16,7 @@ export function axis(options) {
 
 /** @type {() => uPlot.Axis} */
 export const timeAxis = () =>
-  axis({ size: 30, space: 80, values: (_, ticks) => ticks.map((seconds) => clock(1000 * seconds)) });
+  axis({ size: 30, space: TIME_LABEL_WIDTH, values: (_, ticks) => ticks.map((seconds) => clock(1000 * seconds)) });
 
 /**
  * Returns the times of the data, extended to at least a minute.
@@ -30,7 +33,9 @@ export function timeRange(plot) {
  */
 export function plotIn(id, options) {
   const parent = byId(id);
-  const plot = new uPlot({ width: parent.clientWidth, ...options }, [[]], parent);
+  /** @type {uPlot.Padding} */
+  const padding = [null, TIME_LABEL_WIDTH / 2, null, null];
+  const plot = new uPlot({ width: parent.clientWidth, padding, ...options }, [[]], parent);
   new ResizeObserver(() => plot.setSize({ width: parent.clientWidth, height: options.height })).observe(parent);
   return plot;
 }

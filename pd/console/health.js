@@ -38,8 +38,10 @@ export function storeFinding(store, state) {
 
 /** @type {(state: State) => Finding[]} */
 function regionFindings({ unhealthy_regions: counts, stores, regions }) {
-  if (stores.length === 0 || regions === 0) return [warning("No node has bootstrapped the cluster yet.")];
-  if (!counts) return [warning("PD is still checking the regions.")];
+  if (stores.length === 0) {
+    return [warning('PD knows no nodes. If it has lost its data, start no empty node: run "basalt ctl recover-pd".')];
+  }
+  if (!counts || regions === 0) return [warning("PD is still checking the regions.")];
   const findings = [];
   if (counts.unavailable) findings.push(problem(`${counted(counts.unavailable, "region")} without a quorum.`));
   if (counts.leaderless) findings.push(problem(`${counted(counts.leaderless, "region")} without a known leader.`));

@@ -12,10 +12,11 @@ function coreTile(core, index) {
     chip.title = `Region ${region}, ${is_leader ? "leader" : "follower"}: load ${compact(load)}`;
     return chip;
   });
+  const total = element("span", "", element("span", "muted", "load "), element("b", "", compact(core.load)));
   return element(
     "div",
     "core",
-    element("div", "spread", element("span", "muted", `core ${index}`), element("b", "", compact(core.load))),
+    element("div", "spread", element("span", "muted", `core ${index}`), total),
     bar([{ share: core.busy, className: core.busy > 0.9 ? "fill-warning" : "fill", title: busy }]),
     element("div", "muted", `${counted(core.regions, "region")} · ${busy}`),
     element("div", "chips", ...regions),

@@ -1,7 +1,7 @@
 // The recent slow requests, each with where its time went.
 
 import { bar, byId, element } from "./dom.js";
-import { clock, duration, userKey } from "./format.js";
+import { clock, counted, duration, userKey } from "./format.js";
 
 const STAGES = new Map([
   ["queue", "Queue"],
@@ -14,13 +14,40 @@ const STAGES = new Map([
   ["apply", "Apply"],
   ["execution", "Execution or another wait"],
 ]);
+/** Requests that finish this far apart get separate rows. */
+const GROUP_MS = 1000;
 
 /** @type {(stage: [string, number]) => string} */
 const describe = ([stage, micros]) => `${STAGES.get(stage) ?? stage} ${duration(micros)}`;
 
-/** @type {(request: SlowRequest) => HTMLElement} */
-function row({ time_ms, store, core, region, command, total_us, stages, lock }) {
-  const [longest, ...others] = [...stages].sort((a, b) => b[1] - a[1]);
+/** @type {(stages: [string, number][]) => [string, number][]} */
+const longestFirst = (stages) => [...stages].sort((a, b) => b[1] - a[1]);
+
+/**
+ * Groups the requests of one command that finished together, on one core and with one cause, as those of a batch do.
+ * @type {(requests: SlowRequest[]) => SlowRequest[][]}
+ */
+function grouped(requests) {
+  /** @type {{ key: string, members: SlowRequest[] }[]} */
+  const groups = [];
+  for (const request of requests) {
+    const { time_ms, store, core, command, stages, lock } = request;
+    const key = JSON.stringify([store, core, command, longestFirst(stages)[0]?.[0], lock]);
+    const group = groups.find((other) => other.key === key && Math.abs(other.members[0].time_ms - time_ms) < GROUP_MS);
+    if (group) group.members.push(request);
+    else groups.push({ key, members: [request] });
+  }
+  return groups.map(({ members }) => members);
+}
+
+/**
+ * Shows the slowest request of a group.
+ * @type {(group: SlowRequest[]) => HTMLElement}
+ */
+function row(group) {
+  const slowest = group.reduce((a, b) => (b.total_us > a.total_us ? b : a));
+  const { time_ms, store, core, region, command, total_us, stages, lock } = slowest;
+  const [longest, ...others] = longestFirst(stages);
   const cause = element("td", "", element("b", "cause", longest ? describe(longest) : ""));
   const notable = others.filter(([, micros]) => micros >= total_us / 20);
   cause.append(element("span", "muted", notable.map((stage) => ` · ${describe(stage)}`).join("")));
@@ -34,8 +61,11 @@ function row({ time_ms, store, core, region, command, total_us, stages, lock }) 
     className: STAGES.has(stage[0]) ? `stage-${stage[0]}` : "fill",
     title: describe(stage),
   }));
-  const place = `store ${store}, core ${core}${region ? `, region ${region}` : ""}`;
-  const cells = [clock(time_ms), command, place, duration(total_us), bar(parts)];
+  const otherRegions = new Set(group.map((request) => request.region)).size - 1;
+  const more = otherRegions ? ` and ${counted(otherRegions, "other")}` : "";
+  const place = `store ${store}, core ${core}${region ? `, region ${region}${more}` : ""}`;
+  const name = group.length > 1 ? `${command} × ${group.length}` : command;
+  const cells = [clock(time_ms), name, place, duration(total_us), bar(parts)];
   return element("tr", "", ...cells.map((cell) => element("td", "tight", cell)), cause);
 }
 
@@ -48,7 +78,7 @@ export function showSlowRequests(requests) {
   shown = JSON.stringify(requests);
   const titles = ["Finished", "Command", "Place", "Time", "Stages", "Cause"].map((title) => element("th", "", title));
   const head = element("thead", "", element("tr", "", ...titles));
-  const table = element("table", "", head, element("tbody", "", ...requests.map(row)));
+  const table = element("table", "", head, element("tbody", "", ...grouped(requests).map(row)));
   const none = element("p", "muted", "No request has reached basalt.slow-request-threshold.");
   byId("slow-requests").replaceChildren(requests.length ? table : none);
 }

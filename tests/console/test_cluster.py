@@ -99,6 +99,26 @@ def test_html_in_keys_labels_and_addresses_stays_text(start, console):
         expect(page.locator("main img")).to_have_count(0)
 
 
+def test_labels_are_present_and_whole(start, console):
+    with start() as (_, about):
+        page = console(about["pd"])
+        # The last column ends on a tick, so its label is centred on the end of the axis.
+        heat_map = {"rows": [{"start_key": "", "regions": 1}], "columns": [{"time_s": 3600, "loads": [1]}]}
+        page.route("**/console/data/heat-map", lambda route: route.fulfill(json=heat_map))
+        page.add_init_script("""
+            const { fillText } = CanvasRenderingContext2D.prototype;
+            window.margins = [];
+            CanvasRenderingContext2D.prototype.fillText = function (text, x, y) {
+              if (text.endsWith("0:00")) margins.push(this.canvas.width - x - this.measureText(text).width / 2);
+              fillText.call(this, text, x, y);
+            };""")
+        page.reload()
+        wait_for("the last time label", lambda: page.evaluate("margins.length"))
+        assert min(page.evaluate("margins")) >= 0
+        expect(page.locator(".core .spread")).to_contain_text(re.compile(r"load \d"))
+        page.unroute_all(behavior="wait")
+
+
 def test_a_running_operator_is_listed(start, console):
     with start(nodes=3) as (cluster, about):
         wait_for("three replicas", lambda: len(cluster.place(b"k").region.peers) == 3)

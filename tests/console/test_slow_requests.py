@@ -65,3 +65,20 @@ def test_a_cold_read_is_named(start, console, tmp_path):
             return any(text.startswith("Cache miss") for text in causes(page, "RawGet").all_text_contents())
 
         wait_for("a cold read", is_named)
+
+
+def test_the_requests_of_a_batch_share_a_row(start, console):
+    def slow(total_us: int, stage: str = "log_sync", **fields) -> dict:
+        request = {"time_ms": 9000, "store": 1, "core": 0, "region": 2, "command": "KvCommit", "lock": None}
+        return {**request, "total_us": total_us, "stages": [[stage, total_us]], **fields}
+
+    batch = [slow(200_000), slow(300_000, time_ms=8999), slow(200_000, region=3)]
+    others = [slow(5, core=1), slow(5, "queue"), slow(5, command="KvGet"), slow(5, time_ms=0)]
+    with start() as (_, about):
+        page = console(about["pd"])
+        requests = {"slow_requests": [batch[0], *others, *batch[1:]]}
+        page.route("**/console/data/state", lambda route: route.fulfill(json={**route.fetch().json(), **requests}))
+        rows = page.locator("#slow-requests tbody tr")
+        expect(rows).to_have_count(1 + len(others))
+        expect(rows.first.locator("td")).to_contain_text(["KvCommit \u00d7 3", "region 2 and 1 other", "300 ms"])
+        page.unroute_all(behavior="wait")
