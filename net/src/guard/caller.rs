@@ -25,6 +25,7 @@ pub struct Caller {
     /// The authorizer's generation that `rights` belong to.
     generation: Cell<Option<u64>>,
     rights: RefCell<Arc<Rights>>,
+    reductions: Cell<u64>,
 }
 
 /// The error for a client whose call is denied.
@@ -45,7 +46,14 @@ impl From<Refusal> for Status {
 impl Caller {
     pub(crate) fn new(name: &str, peer: Option<SocketAddr>, authorizer: Option<Arc<Authorizer>>) -> Rc<Caller> {
         let name = name.chars().take(NAME_CHARS_MAX).collect();
-        Rc::new(Caller { name, peer, authorizer, generation: Cell::new(None), rights: RefCell::default() })
+        Rc::new(Caller {
+            name,
+            peer,
+            authorizer,
+            generation: Cell::new(None),
+            rights: RefCell::default(),
+            reductions: Cell::new(0),
+        })
     }
 
     /// Returns the caller of a call that arrived over TLS.
@@ -94,11 +102,17 @@ impl Caller {
         self.rights.borrow()
     }
 
+    /// Returns how often [`Caller::rights`] has returned less than before, however briefly the user had the right.
+    pub(super) fn reductions(&self) -> u64 {
+        self.reductions.get()
+    }
+
     #[cold]
     fn refresh(&self, authorizer: &Authorizer) {
         // Another core may replace the policy at any time, also while a check on this one holds the rights.
         if let Ok(mut held) = self.rights.try_borrow_mut() {
             let (generation, rights) = authorizer.rights_of(&self.name);
+            self.reductions.update(|count| count + u64::from(!rights.includes(&held)));
             *held = rights;
             self.generation.set(Some(generation));
         }

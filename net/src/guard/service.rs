@@ -95,6 +95,7 @@ impl Service for Guarded {
 /// Fails once the user may no longer have the stream.
 async fn until_revoked(caller: &Caller, rule: Rule, call: &Rc<str>) -> Result<(), Status> {
     let mut before: Arc<Rights> = Arc::clone(&caller.rights());
+    let reductions = caller.reductions();
     loop {
         executor::sleep(STREAM_CHECK_INTERVAL).await;
         let now = Arc::clone(&caller.rights());
@@ -103,7 +104,7 @@ async fn until_revoked(caller: &Caller, rule: Rule, call: &Rc<str>) -> Result<()
         }
         caller.check(call, |rights| rule.check_call(rights))?;
         // The client opens another stream, on which each subscription is checked again.
-        if rule.subscribes() && caller.is_enforced() && !now.includes(&before) {
+        if rule.subscribes() && caller.is_enforced() && caller.reductions() > reductions {
             return Err(Status::unavailable("the user's rights have been reduced; open the stream again"));
         }
         before = now;
@@ -144,6 +145,28 @@ mod tests {
     struct Empty;
 
     impl Pd for Empty {}
+
+    #[test]
+    fn a_subscription_ends_if_its_right_was_granted_and_revoked_between_two_checks() {
+        executor::run_one(executor::IoChoice::Epoll, || async {
+            let settings = Settings { mode: Mode::Enforce, nodes: vec![], admins: vec![] };
+            let authorizer = Authorizer::new(settings).expect("authorization is on");
+            let assign = |roles: &[&str]| {
+                let users = [("ann".into(), roles.iter().map(|role| (*role).into()).collect())].into();
+                authorizer.load(Some(&Policy { users, ..Policy::default() }.encode()));
+            };
+            let (ann, call) = (Caller::new("ann", None, Some(authorizer.clone())), "Watch".into());
+            assign(&[]);
+            let rule = table::method("etcdserverpb.Watch", "Watch").expect("a rule");
+            let mut revoked = pin!(until_revoked(&ann, rule, &call));
+            assert!(futures_util::poll!(&mut revoked).is_pending());
+            assign(&["tidb"]);
+            assert!(ann.rights().has(Roles::TIDB));
+            assign(&[]);
+            let ended = executor::timeout(40 * STREAM_CHECK_INTERVAL, revoked).await.expect("the stream ends");
+            assert_eq!(ended.map_err(|status| status.code), Err(Code::Unavailable));
+        });
+    }
 
     #[test]
     fn without_a_readable_policy_or_a_rule_calls_are_refused() {
