@@ -227,7 +227,7 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         (Port::Status, "POST", ["config"]) => TIDB_CHANGE,
         (Port::Status, "GET", ["consistency" | "survey"]) => ADMIN,
 
-        (Port::Pd, "GET", ["health"]) => Anyone,
+        (Port::Pd, "GET", ["health"] | ["pd", "ping"] | ["pd", "api", "v2", "ready" | "readyz"]) => Anyone,
         (Port::Pd, "GET", ["version"] | ["pd", "api", "v2", "members"]) => User,
         (Port::Pd, "GET", [] | ["metrics"] | ["console", ..]) => MONITOR,
         (Port::Pd, "GET", ["pd", "api", "v1", rest @ ..]) => return pd_read(rest),

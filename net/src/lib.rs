@@ -28,6 +28,7 @@ pub mod grpc;
 mod guard;
 mod guarded_http;
 mod health;
+pub mod input;
 mod memory;
 mod metrics;
 mod server;

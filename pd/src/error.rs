@@ -43,8 +43,8 @@ pub enum GroupError {
     NotAMember(String),
     #[error("the initial cluster names {0} twice")]
     DuplicateName(String),
-    /// The number of initial members is unsupported. An even number tolerates no more failures than one member fewer.
-    #[error("the initial cluster must have 1, 3 or 5 members, not {0}")]
+    /// There are too many initial members.
+    #[error("the initial cluster may have at most {max} members, not {0}", max = pd_core::raft::MEMBERS_MAX)]
     Size(usize),
     #[error("this member was removed from its group; to rejoin, start it with an empty data directory and --join")]
     Removed,

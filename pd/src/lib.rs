@@ -30,6 +30,7 @@ pub mod storage;
 
 pub use config::{ANNOUNCED_VERSION, PdConfig, ProcessConfig};
 pub use error::{GroupError, PdError};
+pub use http::inputs::{BUNDLE_SHAPE, RULE_SHAPE, WATERMARKS_SHAPE};
 pub use leader::recovery::recovery_notice;
 pub use member::metric_families;
 pub use metrics::PdMetrics;

@@ -272,6 +272,9 @@ fn bootstrap(
             // fails, with an error that names both groups.
             initial.check(0, &single_member(load()?.cluster_id()))?;
         }
+        if initial.members.len() % 2 == 0 {
+            tracing::warn!("an even number of PD members tolerates no more failures than one fewer; add a member");
+        }
         return Ok(PersistentState::bootstrapping(initial.own_id, initial.membership()));
     }
     let state = if is_new { State::create(new_cluster_id()) } else { load()? };

@@ -268,7 +268,9 @@ def test_a_reload_keeps_good_certificates_until_the_new_ones_are_valid(certs, pd
 def test_config_check_refuses_what_a_start_refuses(tmp_path):
     members = "a=http://127.0.0.1:1,b=http://127.0.0.1:2"
     check = "pd", "--config-check", "--initial-cluster"
-    assert "1, 3 or 5 members" in fails(*check, members, "--name=a")
+    ten = ",".join(f"{name}=http://127.0.0.1:{port}" for port, name in enumerate("abcdefghij", 1))
+    assert "at most 9 members" in fails(*check, ten, "--name=a")
+    succeeds(*check, members, "--name=a")
     assert "no member named d" in fails(*check, f"{members},c=http://127.0.0.1:3", "--name=d")
     succeeds(*check, f"{members},c=http://127.0.0.1:3", "--name=a")
     (tmp_path / "node.toml").write_text("basalt.max-connections = 4000000000")

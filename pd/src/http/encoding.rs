@@ -2,39 +2,12 @@
 
 use base::UnixTime;
 use bytes::Bytes;
+pub(super) use net::input::Query;
 
-/// The decoded parameters of a URL query.
-pub(super) struct Query(Vec<(String, Vec<u8>)>);
-
-impl Query {
-    /// Parses `a=1&b=%00`.
-    pub(super) fn parse(text: &str) -> Query {
-        let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (String::from_utf8_lossy(&unescape(name, true)).into_owned(), unescape(value, true))
-        });
-        Query(pairs.collect())
-    }
-
-    /// Returns the first value of a parameter.
-    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
-        self.all(name).next()
-    }
-
-    pub(super) fn all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
-        self.0.iter().filter(move |(other, _)| other == name).map(|(_, value)| value.as_slice())
-    }
-
-    /// Returns the first value of a parameter if it is UTF-8.
-    pub(super) fn text(&self, name: &str) -> Option<&str> {
-        std::str::from_utf8(self.bytes(name)?).ok()
-    }
-
-    /// Returns a key parameter, decoded from hex if the query has `format=hex`. Returns `None` for invalid hex.
-    pub(super) fn key(&self, name: &str) -> Option<Bytes> {
-        let bytes = self.bytes(name).unwrap_or_default();
-        if self.text("format") == Some("hex") { unhex(bytes) } else { Some(Bytes::copy_from_slice(bytes)) }
-    }
+/// Returns a key parameter, decoded from hex if the query has `format=hex`. Returns `None` for invalid hex.
+pub(super) fn query_key(query: &Query, name: &str) -> Option<Bytes> {
+    let bytes = query.bytes(name).unwrap_or_default();
+    if query.text("format") == Some("hex") { unhex(bytes) } else { Some(Bytes::copy_from_slice(bytes)) }
 }
 
 /// Decodes percent escapes, and `+` as a space if `plus` is set. Malformed escapes are kept literally.
@@ -103,8 +76,8 @@ mod tests {
         let query = Query::parse("key=%00a+%2B%zz&format=&empty&n=12");
         assert_eq!(query.bytes("key"), Some(&b"\0a +%zz"[..]));
         assert_eq!((query.text("n"), query.bytes("empty"), query.bytes("none")), (Some("12"), Some(&b""[..]), None));
-        assert_eq!(Query::parse("format=hex&key=7A00fF").key("key"), Some(Bytes::from_static(b"z\0\xff")));
-        assert_eq!(Query::parse("format=hex&key=7A0").key("key"), None);
+        assert_eq!(query_key(&Query::parse("format=hex&key=7A00fF"), "key"), Some(Bytes::from_static(b"z\0\xff")));
+        assert_eq!(query_key(&Query::parse("format=hex&key=7A0"), "key"), None);
         assert_eq!(unescape("a+b%", false), b"a+b%");
         assert_eq!(unescape("%%41%+1%fF%4", true), b"%A% 1\xff%4");
     }

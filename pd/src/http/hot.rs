@@ -121,6 +121,15 @@ fn read_flows<'a>(region_tree: &'a RegionTree, _: u64, stats: &'a StoreStats) ->
     Box::new(flow)
 }
 
+/// Returns the bytes, keys and queries per second that a store reads from the regions that overlap `[start, end)`.
+pub(super) fn reads_in_range(leader_state: &LeaderState, store: u64, start: &[u8], end: &[u8]) -> [f64; 3] {
+    let (region_tree, stats) = (leader_state.regions.tree(), leader_state.stores.report(store).stats);
+    let is_below = |key: &[u8], end: &[u8]| end.is_empty() || key < end;
+    read_flows(&region_tree, store, &stats)
+        .filter(|flow| is_below(start, &flow.region.meta.end_key) && is_below(&flow.region.meta.start_key, end))
+        .fold([0.0; 3], |[bytes, keys, queries], flow| [bytes + flow.bytes, keys + flow.keys, queries + flow.queries])
+}
+
 /// Lists the hot peers and hot leaders of each store. `store_id=` selects stores.
 async fn peers(
     leader_state: &LeaderState,

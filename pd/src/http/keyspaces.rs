@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 /// Default number of keyspaces per page, as in PD.
 const PAGE_SIZE: u32 = 100;
+const PAGE_SIZE_MAX: u32 = 10_000;
 
 #[derive(Deserialize)]
 struct Create {
@@ -74,7 +75,9 @@ async fn list(leader_state: &LeaderState, query: &Query) -> Reply {
         None => Ok(default),
         Some(text) => text.parse::<u32>().map_err(Failure::bad_request),
     };
-    let (start, limit) = (number("page_token", 0)?, number("limit", PAGE_SIZE)?.clamp(1, 10_000));
+    let (start, limit) = (number("page_token", 0)?, number("limit", PAGE_SIZE)?);
+    // As in PD, 0 asks for all.
+    let limit = if limit == 0 { PAGE_SIZE_MAX } else { limit.min(PAGE_SIZE_MAX) };
     // One extra keyspace shows whether there is a next page.
     let mut keyspaces = leader_state.read(|state| state.keyspaces(start, limit + 1)).await?;
     let next = keyspaces.get(limit as usize).map(|meta| meta.id.to_string());

@@ -6,10 +6,12 @@ mod authorization;
 mod checkers;
 mod encoding;
 mod hot;
+pub(crate) mod inputs;
 mod keyspaces;
 mod operators;
 pub(crate) mod process;
 mod region_labels;
+mod region_stats;
 mod regions;
 mod rules;
 mod schedulers;
@@ -109,7 +111,7 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["cluster", "status"] => cluster_status(leader_state).await,
         ["min-resolved-ts", rest @ ..] => min_resolved_ts(leader_state, rest, query),
         ["gc", "safepoint"] => gc_safe_point(leader_state).await,
-        ["stores", "limit"] => stores::limits(leader_state).await,
+        ["stores", "limit"] => stores::limits(leader_state, query).await,
         ["stores"] => stores::list(leader_state, query).await,
         ["stores", "check"] => stores::check(leader_state, query).await,
         ["store", id] => stores::by_id(leader_state, id).await,
@@ -120,10 +122,10 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["region", "id", id] => regions::by_id(leader_state, id),
         ["region", "id", id, rest @ ..] => region_labels::of_region(leader_state, id, rest).await,
         ["region", "key", key] => regions::by_key(leader_state, key, query),
-        ["stats", "region"] => regions::stats(leader_state, query).await,
+        ["stats", "region"] => region_stats::get(leader_state, query).await,
         ["hotspot", rest @ ..] => hot::get(leader_state, rest, query).await,
         ["operators"] => operators::list(leader_state, query),
-        ["operators", "records"] => operators::records(leader_state),
+        ["operators", "records"] => operators::records(leader_state, query),
         ["operators", region] => operators::by_region(leader_state, region),
         ["checker", name] => checkers::status(leader_state, name),
         ["schedulers"] => schedulers::list(leader_state, query),
@@ -170,8 +172,9 @@ async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&
         ("DELETE", ["schedulers", name]) => schedulers::remove(leader_state, name).await,
         (_, ["scheduler-config", rest @ ..]) => schedulers::set_config(leader_state, request, rest).await,
         ("POST", ["config"] | ["config", "schedule"] | ["config", "replicate"]) => {
-            settings::set(leader_state, path, request, query).await
+            settings::set(leader_state, path, &json_body(request)?, query).await
         }
+        ("POST", ["config", "replication-mode"]) => settings::set_replication_mode(leader_state, request, query).await,
         (_, ["config", rest @ ..]) if rules::is_route(rest) => rules::change(leader_state, request, rest, query).await,
         // Not 404 or 412, which TiDB takes for success.
         (_, ["config", ..]) => Err(Failure::bad_request("this part of the configuration cannot be changed on this PD")),

@@ -11,7 +11,8 @@ use net::HttpRequest;
 use pd_core::schedule::{CoreMove, Kind, Request, RequestError};
 use proto::pdpb::CheckPolicy;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
+use std::time::Duration;
 
 /// The body of `POST /operators`, as `pd-ctl` sends it.
 #[derive(Deserialize)]
@@ -25,6 +26,7 @@ struct Body {
     from_store_id: Option<u64>,
     to_store_id: Option<u64>,
     to_store_ids: Option<Vec<u64>>,
+    peer_roles: Option<Vec<String>>,
     to_core: Option<u32>,
     #[serde(default)]
     policy: String,
@@ -34,8 +36,7 @@ struct Body {
     start_key: String,
     #[serde(default)]
     end_key: String,
-    #[serde(default)]
-    region_ids: Vec<u64>,
+    region_ids: Option<Vec<u64>>,
     #[serde(default)]
     group: String,
     #[serde(default)]
@@ -79,6 +80,9 @@ fn parse_request(body: &Body) -> Result<(u64, Request), Failure> {
             Request::TransferLeader(require(body.to_store_id, "missing store id to transfer leader to")?)
         }
         "transfer-region" => {
+            if body.peer_roles.iter().flatten().any(|role| role != "voter") {
+                return Err(Failure::bad_request("peer_roles may only be voter; use placement rules for other roles"));
+            }
             let stores = body.to_store_ids.clone().filter(|stores| !stores.is_empty());
             Request::TransferRegion(
                 stores.ok_or_else(|| Failure::bad_request("invalid store ids to transfer region to"))?,
@@ -110,18 +114,26 @@ fn split(body: &Body) -> Result<Request, Failure> {
     if policy == CheckPolicy::Usekey && keys.is_empty() {
         return Err(Failure::bad_request("split-region with the policy usekey needs keys"));
     }
+    if policy != CheckPolicy::Usekey && !keys.is_empty() {
+        return Err(Failure::bad_request("split-region with keys needs the policy usekey"));
+    }
     Ok(Request::Split(policy, keys))
 }
 
-/// Scatters the given regions or, if there are none, the regions of `[start, end)`.
+/// Scatters the given regions, or the regions of `[start, end)`.
 pub(super) async fn scatter(
     leader_state: &LeaderState,
     start: &[u8],
     end: &[u8],
-    mut regions: Vec<u64>,
+    ids: Option<Vec<u64>>,
     group: &str,
     retry_limit: u64,
 ) -> Reply {
+    let has_range = !start.is_empty() || !end.is_empty();
+    if ids.as_ref().is_some_and(|ids| ids.is_empty() != has_range) {
+        return Err(Failure::bad_request("give either a key range or at least one region id"));
+    }
+    let mut regions = ids.unwrap_or_default();
     if regions.is_empty() {
         let tree = leader_state.regions.tree().clone();
         crate::slices::visit_all(tree.scan(start, end), |region| regions.push(region.meta.id)).await;
@@ -162,11 +174,14 @@ pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
         .collect())
 }
 
-/// `GET /operators/records`: the finished operators, newest first.
-pub(super) fn records(leader_state: &LeaderState) -> Reply {
+/// `GET /operators/records`: the finished operators, newest first. `from` omits those before a Unix time in seconds.
+pub(super) fn records(leader_state: &LeaderState, query: &Query) -> Reply {
     let scheduler = leader_state.scheduler();
-    let records: Vec<Value> = scheduler.controller().records().rev().map(|record| json!(record.text)).collect();
-    ok(json!(records))
+    let (now, unix_now) = (executor::now(), Duration::from_nanos(executor::unix_time().0));
+    let from = Duration::from_secs(query.unsigned("from").unwrap_or(0));
+    let records = scheduler.controller().records().rev();
+    let records = records.filter(|record| unix_now.saturating_sub(now.since(record.finished)) >= from);
+    ok(records.map(|record| json!(record.text)).collect())
 }
 
 /// `GET /operators/{region}`: the region's running operator, or its last finished one.

@@ -1,6 +1,6 @@
-//! `/regions`, `/region` and `/stats/region`.
+//! `/regions` and `/region`.
 
-use super::encoding::{Query, unescape, unhex};
+use super::encoding::{Query, query_key, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
 use crate::leader::LeaderState;
 use crate::leader::scheduling::split::split_at;
@@ -99,8 +99,8 @@ async fn list_body(regions: Vec<Rc<Region>>) -> String {
 }
 
 /// Returns the range from the parameter `start` to the parameter `end_key`.
-fn key_range(query: &Query, start: &str) -> Result<(Bytes, Bytes), Failure> {
-    query.key(start).zip(query.key("end_key")).ok_or_else(Failure::not_hex)
+pub(super) fn key_range(query: &Query, start: &str) -> Result<(Bytes, Bytes), Failure> {
+    query_key(query, start).zip(query_key(query, "end_key")).ok_or_else(Failure::not_hex)
 }
 
 fn limit(query: &Query) -> Result<i64, Failure> {
@@ -116,7 +116,7 @@ fn range_limit(query: &Query) -> Result<usize, Failure> {
 }
 
 /// Returns the sort key of the ranked list `/regions/{by}`, or `None` if there is no such list.
-fn rank(by: &str) -> Option<fn(&Region) -> u64> {
+pub(super) fn rank(by: &str) -> Option<fn(&Region) -> u64> {
     Some(match by {
         "writeflow" => |region| region.flow.bytes_written,
         "readflow" => |region| region.flow.bytes_read,
@@ -182,11 +182,13 @@ fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
     })
 }
 
-/// Returns whether a peer is a `leader`, a `learner` or `pending`. Any other `kind` matches every peer.
+/// Returns whether a peer is of the `kind` that `type=` names. `all` matches every peer.
 fn peer_has_type(region: &Region, peer: &metapb::Peer, kind: &str) -> bool {
     match kind {
         "leader" => is_leader_peer(region, peer),
         "learner" => peer.role() == metapb::PeerRole::Learner,
+        "follower" => !is_leader_peer(region, peer) && peer.role() != metapb::PeerRole::Learner,
+        "witness" => peer.is_witness,
         "pending" => is_pending(region, peer.id),
         _ => true,
     }
@@ -230,50 +232,6 @@ pub(super) fn by_key(leader_state: &LeaderState, key: &str, query: &Query) -> Re
     ok(to_json(region_tree.by_key(&key).map_or(&Region::default(), Rc::as_ref)))
 }
 
-/// `/stats/region`: totals over a key range.
-pub(super) async fn stats(leader_state: &LeaderState, query: &Query) -> Reply {
-    let (start, end) = key_range(query, "start_key")?;
-    let (mut count, mut empty, mut size, mut keys) = (0_u64, 0_u64, 0_u64, 0_u64);
-    // Per store: the number of leaders and of peers, their sizes in MiB, and their key counts, in that order.
-    let mut by_store: BTreeMap<u64, [u64; 6]> = BTreeMap::new();
-    let region_tree = leader_state.regions.tree().clone();
-    visit_all(region_tree.scan(&start, &end), |region| {
-        count += 1;
-        empty += u64::from(region.size_mib() <= 1);
-        size += region.size_mib();
-        keys += region.approximate_keys;
-        for peer in &region.meta.peers {
-            let sums = by_store.entry(peer.store_id).or_default();
-            sums[1] += 1;
-            sums[3] += region.size_mib();
-            sums[5] += region.approximate_keys;
-            if is_leader_peer(region, peer) {
-                sums[0] += 1;
-                sums[2] += region.size_mib();
-                sums[4] += region.approximate_keys;
-            }
-        }
-    })
-    .await;
-    let column = |index: usize| -> BTreeMap<String, u64> {
-        by_store.iter().map(|(store, sums)| (store.to_string(), sums[index])).collect()
-    };
-    ok(json!({
-        "count": count,
-        "empty_count": empty,
-        "storage_size": size,
-        "storage_keys": keys,
-        "user_storage_size": size,
-        "user_storage_keys": keys,
-        "store_leader_count": column(0),
-        "store_peer_count": column(1),
-        "store_leader_size": column(2),
-        "store_peer_size": column(3),
-        "store_leader_keys": column(4),
-        "store_peer_keys": column(5),
-    }))
-}
-
 /// `POST /regions/split` with `{"split_keys": [hex], "retry_limit": n}`.
 pub(super) async fn split(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
@@ -290,7 +248,7 @@ pub(super) async fn scatter(leader_state: &LeaderState, request: &HttpRequest) -
     let body: Value = json_body(request)?;
     let key = |name: &str| unhex(body[name].as_str().unwrap_or_default().as_bytes()).ok_or_else(Failure::not_hex);
     let (start, end) = (key("start_key")?, key("end_key")?);
-    let regions: Vec<u64> = body["regions_id"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
+    let regions = body["regions_id"].as_array().map(|ids| ids.iter().filter_map(Value::as_u64).collect());
     let group = body["group"].as_str().unwrap_or_default();
     super::operators::scatter(leader_state, &start, &end, regions, group, body["retry_limit"].as_u64().unwrap_or(0))
         .await

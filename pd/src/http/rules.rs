@@ -103,6 +103,7 @@ fn edit(set: &mut RuleSet, request: &HttpRequest, path: &[&str], query: &Query) 
             Ok("Delete rule group successfully.")
         }
         ("POST", ["placement-rule"]) => {
+            // PD keeps the other groups even with `partial=false`, so programs may rely on that.
             if query.bytes("partial").is_none() {
                 *set = RuleSet::default();
             }
@@ -113,7 +114,7 @@ fn edit(set: &mut RuleSet, request: &HttpRequest, path: &[&str], query: &Query) 
             set_bundle(set, segment_text(group), parse(request)?).map(|()| "Update group and rules successfully.")
         }
         ("DELETE", ["placement-rule", group]) => {
-            delete_bundles(set, &segment_text(group), query.bytes("regexp").is_some())?;
+            delete_bundles(set, &segment_text(group), query.is_set("regexp"))?;
             Ok("Delete group and rules successfully.")
         }
         (method, _) => Err(RuleError::Content(format!("{method} is not supported on {}", request.path))),

@@ -24,7 +24,7 @@ pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     let names = scheduler.schedulers();
     match query.text("status") {
         None | Some("") => ok(listed_names(&names)),
-        Some("paused") if query.bytes("timestamp").is_some() => {
+        Some("paused") if query.is_set("timestamp") => {
             let to_json = |name: &String| Some(pause_to_json(name, scheduler.pause_period(name, now)?));
             ok(names.iter().filter_map(to_json).collect())
         }
@@ -84,19 +84,22 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
     let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
     leader_state.admit_write().await?;
     if name == EVICT_LEADER {
-        let store = as_number(&body["store_id"]).ok_or_else(|| Failure::bad_request("missing store id"))?;
-        leader_state.peek().store(store).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(store)))?;
-    }
-    let change = |running: &mut Schedulers| {
-        if !running.switch(name, true) {
-            running.evict_leader.extend(as_number(&body["store_id"]));
-        }
-    };
-    if name != EVICT_LEADER && Schedulers::default().switches().iter().all(|(known, _)| *known != name) {
+        let store = existing_store(leader_state, &body["store_id"])?;
+        change_settings(leader_state, |config| config.schedulers.evict_leader.extend([store])).await?;
+    } else if Schedulers::default().switches().iter().all(|(known, _)| *known != name) {
         return Err(Failure::bad_request("unknown scheduler"));
+    } else if body["store_id"].is_null() || body["store_id"] == 0 {
+        // PD's Go client sends 0 for no store.
+        change_settings(leader_state, |config| _ = config.schedulers.switch(name, true)).await?;
+    } else {
+        return Err(Failure::bad_request(format!("{name} applies to all stores; remove store_id")));
     }
-    change_settings(leader_state, |config| change(&mut config.schedulers)).await?;
     ok(json!("The scheduler is created."))
+}
+
+fn existing_store(leader_state: &LeaderState, id: &Value) -> Result<u64, Failure> {
+    let id = as_number(id).ok_or_else(|| Failure::bad_request("missing store id"))?;
+    leader_state.peek().store(id).map(|_| id).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(id)))
 }
 
 pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
@@ -170,8 +173,11 @@ pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest
     match (request.method.as_str(), path) {
         ("POST", [name @ (BALANCE_LEADER | EVICT_LEADER), "config"]) => {
             let body: Value = json_body(request)?;
+            if body["name"].as_str().is_some_and(|other| other != *name) {
+                return Err(Failure::bad_request(format!("the name in the body must be {name}")));
+            }
             match body.get("batch") {
-                Some(batch) => set_batch(leader_state, name, batch).await,
+                Some(batch) => set_batch(leader_state, name, batch, body.get("store_id")).await,
                 None if *name == EVICT_LEADER => add(leader_state, request).await,
                 None => Err(Failure::bad_request("Config item is not found.")),
             }
@@ -184,11 +190,17 @@ pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest
     }
 }
 
-async fn set_batch(leader_state: &LeaderState, name: &str, batch: &Value) -> Reply {
+/// Also starts the eviction from `store`.
+async fn set_batch(leader_state: &LeaderState, name: &str, batch: &Value, store: Option<&Value>) -> Reply {
     let bad = || Failure::bad_request("invalid batch size which should be an integer between 1 and 10");
     let batch = as_batch(batch).ok_or_else(bad)?;
+    leader_state.admit_write().await?;
+    let store = store.map(|id| existing_store(leader_state, id)).transpose()?;
     change_settings(leader_state, |config| match name {
-        EVICT_LEADER => config.evict_leader_batch = batch,
+        EVICT_LEADER => {
+            config.evict_leader_batch = batch;
+            config.schedulers.evict_leader.extend(store);
+        }
         _ => config.balance_leader_batch = batch,
     })
     .await?;

@@ -7,7 +7,7 @@ use crate::leader::scheduling::change_settings;
 use crate::leader::scheduling::placement_rules::check_rules_follow;
 use base::UnixTime;
 use net::HttpRequest;
-use pd_core::schedule::fixed_config;
+use pd_core::schedule::{ScheduleConfig, fixed_config};
 use serde_json::{Value, json};
 
 pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
@@ -55,9 +55,10 @@ fn schedule(leader_state: &LeaderState) -> Value {
 
 /// `POST /config`, `/config/schedule` and `/config/replicate` with an object of items. The section prefix of a name is
 /// optional. With `ttlSecond=n` the items override the stored values for `n` seconds; 0 removes the overrides.
-pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &HttpRequest, query: &Query) -> Reply {
-    let body: Value = json_body(request)?;
+pub(super) async fn set(leader_state: &LeaderState, path: &[&str], body: &Value, query: &Query) -> Reply {
     let items = body.as_object().ok_or_else(|| Failure::bad_request("the body is not an object"))?;
+    let scheduler_lists = [&body["schedulers-v2"], &body["schedule.schedulers-v2"], &body["schedule"]["schedulers-v2"]];
+    scheduler_lists.into_iter().filter_map(Value::as_array).flatten().try_for_each(check_scheduler)?;
     let ttl = query.text("ttlSecond").filter(|ttl| !ttl.is_empty()).map(str::parse::<u32>);
     let (ttl, now) = (ttl.transpose().map_err(Failure::bad_request)?, leader_state.clock.now());
     let until = |seconds: u32| (seconds > 0).then(|| UnixTime(now.0 + u64::from(seconds) * 1_000_000_000));
@@ -80,10 +81,52 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], request: &Htt
         };
         outcome.map_err(Failure::bad_request)?;
     }
+    check_isolation(&leader_state.settings(), &config)?;
     check_rules_follow(leader_state, &config).map_err(Failure::bad_request)?;
     log_level.map_or(Ok(()), |level| process::set_log_level(&leader_state.config, level))?;
     change_settings(leader_state, |current| *current = config).await?;
     ok(json!("The config is updated."))
+}
+
+/// Refuses an entry of `schedulers-v2` that the settings would skip, as they must in what another version has stored.
+fn check_scheduler(entry: &Value) -> Result<(), Failure> {
+    let mut args = entry["args"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let is_supported = match entry["type"].as_str() {
+        Some("evict-leader") => args.all(|store| store.parse::<u64>().is_ok()),
+        Some("balance-leader" | "balance-region" | "hot-region" | "balance-core") => args.all(str::is_empty),
+        _ => false,
+    };
+    if entry["disable"] == true || is_supported && entry["args-payload"].as_str().is_none_or(str::is_empty) {
+        return Ok(());
+    }
+    Err(Failure::bad_request(format!("this scheduler or its arguments are not supported; remove it: {entry}")))
+}
+
+/// Refuses a change that leaves the isolation level without effect. An older release may have stored such settings.
+fn check_isolation(old: &ScheduleConfig, new: &ScheduleConfig) -> Result<(), Failure> {
+    let (level, labels) = (&new.isolation_level, &new.location_labels);
+    if level.is_empty() || labels.contains(level) || (level, labels) == (&old.isolation_level, &old.location_labels) {
+        return Ok(());
+    }
+    Err(Failure::bad_request(format!(
+        "isolation-level {level:?} must be one of location-labels, which would be {labels:?}; add the label first, or \
+         clear isolation-level"
+    )))
+}
+
+/// `POST /config/replication-mode`. The mode is fixed, but TiUP sends schedule limits here, as `{"set": {name: n}}`.
+pub(super) async fn set_replication_mode(leader_state: &LeaderState, request: &HttpRequest, query: &Query) -> Reply {
+    let mut body: serde_json::Map<String, Value> = json_body(request)?;
+    let (items, fixed) = (body.remove("set"), fixed_config::replication_mode());
+    if body.iter().any(|(name, value)| fixed[name] != *value) {
+        return Err(Failure::bad_request(
+            "only the replication mode \"majority\" is supported; use placement rules for several sites",
+        ));
+    }
+    match items {
+        Some(items) => set(leader_state, &["config", "schedule"], &items, query).await,
+        None => ok(json!("The replication mode config is updated.")),
+    }
 }
 
 fn cluster_version(leader_state: &LeaderState) -> String {

@@ -22,36 +22,48 @@ use std::time::Duration;
 
 /// `/stores`: the stores in the requested states; by default all but tombstones.
 pub(super) async fn list(leader_state: &LeaderState, query: &Query) -> Reply {
-    let stores = leader_state.read(|state| state.stores()).await?;
-    let selected: Vec<u64> = query
-        .all("state")
-        .filter_map(|state| match state.to_ascii_lowercase().as_slice() {
-            b"up" => Some(0),
-            b"offline" => Some(1),
-            b"tombstone" => Some(2),
-            number => std::str::from_utf8(number).ok()?.parse().ok(),
-        })
-        .collect();
-    let is_selected = |store: &metapb::Store| match selected.as_slice() {
-        [] => store.state() != StoreState::Tombstone,
-        selected => selected.contains(&u64::from(store.state.unsigned_abs())),
-    };
-    ok(list_json(leader_state, stores.into_iter().filter(is_selected)))
+    select(leader_state, query, &[]).await
 }
 
 /// `/stores/check`: like `/stores`, but filters by `state_name`: Up, Disconnected, Down, Offline or Tombstone.
 pub(super) async fn check(leader_state: &LeaderState, query: &Query) -> Reply {
-    let is_selected =
-        |status: &StoreStatus| query.all("state").any(|name| name.eq_ignore_ascii_case(status.name().as_bytes()));
-    let selected: Vec<StoreStatus> = StoreStatus::ALL.into_iter().filter(is_selected).collect();
-    if selected.is_empty() {
-        return list(leader_state, query).await;
+    select(leader_state, query, &StoreStatus::ALL).await
+}
+
+/// Lists the stores that match a `state` parameter, which names one of `known_statuses` or else a [`StoreState`].
+async fn select(leader_state: &LeaderState, query: &Query, known_statuses: &[StoreStatus]) -> Reply {
+    let (mut statuses, mut states) = (Vec::new(), Vec::new());
+    for name in query.all("state").filter(|name| !name.is_empty()) {
+        match known_statuses.iter().find(|status| name.eq_ignore_ascii_case(status.name().as_bytes())) {
+            Some(status) => statuses.push(status),
+            None => states.push(parse_state(name)?),
+        }
     }
+    if statuses.is_empty() && states.is_empty() {
+        states = vec![StoreState::Up, StoreState::Offline];
+    }
+    let is_selected = |store: &metapb::Store| {
+        states.contains(&store.state()) || statuses.contains(&&store_status(leader_state, store))
+    };
     let stores = leader_state.read(|state| state.stores()).await?;
-    ok(list_json(
-        leader_state,
-        stores.into_iter().filter(|store| selected.contains(&store_status(leader_state, store))),
-    ))
+    ok(list_json(leader_state, stores.into_iter().filter(is_selected)))
+}
+
+fn parse_state(name: &[u8]) -> Result<StoreState, Failure> {
+    match String::from_utf8_lossy(name).to_lowercase().as_str() {
+        "0" | "up" => Ok(StoreState::Up),
+        "1" | "offline" => Ok(StoreState::Offline),
+        "2" | "tombstone" => Ok(StoreState::Tombstone),
+        other => Err(Failure::bad_request(format!(
+            "unknown state {other:?}; use Up, Offline or Tombstone, or in /stores/check also Disconnected or Down"
+        ))),
+    }
+}
+
+/// Returns the value of a store's label. A store without an `engine` has the engine `tikv`.
+pub(super) fn label<'a>(store: &'a metapb::Store, key: &str) -> Option<&'a str> {
+    let found = store.labels.iter().find(|label| label.key.eq_ignore_ascii_case(key));
+    found.map(|label| label.value.as_str()).or((key == "engine").then_some("tikv"))
 }
 
 fn list_json(leader_state: &LeaderState, stores: impl Iterator<Item = metapb::Store>) -> Value {
@@ -90,7 +102,7 @@ pub(super) async fn set_labels(leader_state: &LeaderState, id: &str, request: &H
     let id = parse_id(id)?;
     let labels: BTreeMap<String, String> = json_body(request)?;
     let labels: Vec<_> = labels.into_iter().map(|(key, value)| metapb::StoreLabel { key, value }).collect();
-    let force = query.text("force") == Some("true");
+    let force = query.is_set("force");
     leader_state.write(|state| state.set_labels(id, &labels, force)).await?.map_err(failure)?;
     ok(json!("The store's label is updated."))
 }
@@ -120,7 +132,7 @@ pub(super) async fn set_state(leader_state: &LeaderState, id: &str, query: &Quer
 /// `DELETE /store/{id}`. Fails if too few stores would remain, unless `force` marks it as physically destroyed.
 pub(super) async fn remove(leader_state: &LeaderState, id: &str, query: &Query) -> Reply {
     let id = parse_id(id)?;
-    let force = query.text("force").is_some();
+    let force = query.is_set("force");
     leader_state.admit_write().await?;
     let stores = leader_state.peek().stores();
     let up: Vec<u64> = stores.iter().filter(|store| store.state() == StoreState::Up).map(|store| store.id).collect();
@@ -145,9 +157,18 @@ pub(super) async fn remove_tombstones(leader_state: &LeaderState) -> Reply {
     Err(Failure::new(500, format!("failed stores: {}", referenced.join(", "))))
 }
 
-pub(super) async fn limits(leader_state: &LeaderState) -> Reply {
-    let stores = leader_state.read(|state| state.stores()).await?;
-    ok(limits_of(&leader_state.settings(), &stores))
+/// `GET /stores/limit`. `type` selects one of the two limits.
+pub(super) async fn limits(leader_state: &LeaderState, query: &Query) -> Reply {
+    let mut stores = leader_state.read(|state| state.stores()).await?;
+    stores.retain(|store| query.is_set("include_tombstone") || store.state() != StoreState::Tombstone);
+    let limits = |store: u64| {
+        let both = leader_state.settings().rates(store).to_json();
+        match query.text("type") {
+            None | Some("") => both,
+            Some(kind) => json!({ kind: both[kind] }),
+        }
+    };
+    ok(stores.iter().map(|store| (store.id.to_string(), limits(store.id))).collect())
 }
 
 /// Returns the store limits of all stores except tombstones.
@@ -157,11 +178,14 @@ pub(super) fn limits_of(config: &ScheduleConfig, stores: &[metapb::Store]) -> Va
 }
 
 /// `POST /store/{id}/limit` and `/stores/limit` with `{"rate": n, "type": "add-peer" | "remove-peer"}`. Without a type,
-/// sets both limits.
+/// sets both limits. `"labels": {key: value}` selects stores.
 pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, request: &HttpRequest) -> Reply {
     leader_state.admit_write().await?;
-    let id = id.map(|id| existing_store(leader_state, id)).transpose()?;
     let body: Value = json_body(request)?;
+    let ids = match id {
+        Some(id) => Some(vec![existing_store(leader_state, id)?]),
+        None => body.get("labels").map(|labels| labelled_stores(leader_state, labels)).transpose()?,
+    };
     let rate = as_float(&body["rate"]).filter(|rate| *rate > 0.0);
     let rate = rate.ok_or_else(|| Failure::bad_request("rate should be a number that > 0."))?;
     let (add, remove) = match body["type"].as_str() {
@@ -178,8 +202,12 @@ pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, requ
             rates.remove_peer = rate;
         }
     };
-    change_settings(leader_state, |config| match id {
-        Some(id) => set(config.store_limit.entry(id).or_insert(config.default_store_limit)),
+    change_settings(leader_state, |config| match ids {
+        Some(ids) => {
+            for id in ids {
+                set(config.store_limit.entry(id).or_insert(config.default_store_limit));
+            }
+        }
         None => {
             set(&mut config.default_store_limit);
             config.store_limit.values_mut().for_each(set);
@@ -187,6 +215,22 @@ pub(super) async fn set_limit(leader_state: &LeaderState, id: Option<&str>, requ
     })
     .await?;
     ok(json!("The store's limit is updated."))
+}
+
+/// Returns the stores that have any of the labels, as PD does. Fails if there is none.
+fn labelled_stores(leader_state: &LeaderState, labels: &Value) -> Result<Vec<u64>, Failure> {
+    let is_match = |store: &&metapb::Store| {
+        let mut labels = labels.as_object().into_iter().flatten();
+        store.state() != StoreState::Tombstone
+            && labels.any(|(key, value)| label(store, key).is_some_and(|own| value == own))
+    };
+    let ids: Vec<u64> = leader_state.peek().stores().iter().filter(is_match).map(|store| store.id).collect();
+    if ids.is_empty() {
+        return Err(Failure::bad_request(format!(
+            "no store has one of the labels {labels}; `basalt ctl store` lists them"
+        )));
+    }
+    Ok(ids)
 }
 
 /// `POST /store/{id}/weight` with `{"leader": n, "region": n}`.

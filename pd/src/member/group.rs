@@ -3,7 +3,7 @@
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION, PdConfig};
 use crate::error::GroupError;
 use base::{ClusterId, hash};
-use pd_core::raft::{MemberRecord, MemberRole, Membership, strip_scheme};
+use pd_core::raft::{MEMBERS_MAX, MemberRecord, MemberRole, Membership, strip_scheme};
 use proto::{etcdserverpb, pdpb};
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ impl InitialCluster {
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(GroupError::DuplicateName(pair[0].to_owned()));
         }
-        if !matches!(names.len(), 1 | 3 | 5) {
+        if names.len() > MEMBERS_MAX {
             return Err(GroupError::Size(names.len()));
         }
         let group_id = group_id_from_names(&names);
@@ -245,7 +245,7 @@ mod tests {
         let named = |name: &str, members: &[&str]| InitialCluster::from_config(&config(name, members)).err();
         assert_eq!(named("d", &["a", "b", "c"]), Some(GroupError::NotAMember("d".into())));
         assert_eq!(named("a", &["a", "b", "a"]), Some(GroupError::DuplicateName("a".into())));
-        assert_eq!(named("a", &["a", "b"]), Some(GroupError::Size(2)));
+        assert_eq!(named("a", &["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"]), Some(GroupError::Size(10)));
         let group = InitialCluster::from_config(&config("a", &["a", "b", "c"])).expect("a group");
         let other = InitialCluster::from_config(&config("a", &["a", "b", "d"])).expect("a group");
         assert_eq!(group.check(group.own_id, &group.membership()), Ok(()));

@@ -5,6 +5,7 @@ use super::group::{MemberInfo, with_scheme};
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
 use executor::Class;
+use net::input::{Input, Query};
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
 use pd_core::raft::MemberRole;
 use proto::memberpb::{ForwardedHttpRequest, MemberAction, MemberRequest, MembersClient};
@@ -27,6 +28,9 @@ impl HttpHandler for RestHandler {
         let (member, net) = (Rc::clone(&self.member), Rc::clone(&self.net));
         Box::pin(async move {
             if request.method == "GET" && request.path == "/metrics" {
+                if let Err(reason) = Input::NONE.check(&request) {
+                    return error(400, &reason);
+                }
                 if let Some(tls) = &member.config.server.tls {
                     tls.refresh().await;
                 }
@@ -61,10 +65,14 @@ fn is_local(request: &HttpRequest) -> bool {
     let path = request.path.trim_end_matches('/');
     let own = ["/members", "/leader", "/version", "/status", "/ping"];
     let in_v1 = path.strip_prefix("/pd/api/v1").is_some_and(|path| own.contains(&path));
-    let changes_members = request.method != "GET" && path.starts_with("/pd/api/v1/members");
-    changes_members
-        || path == "/pd/api/v1/admin/log"
-        || request.method == "GET" && (in_v1 || matches!(path, "/pd/api/v2/members" | "/health" | "/version"))
+    match request.method.as_str() {
+        "GET" => {
+            let in_v2 = matches!(path.strip_prefix("/pd/api/v2"), Some("/members" | "/ready" | "/readyz"));
+            in_v1 || in_v2 || matches!(path, "/pd/ping" | "/health" | "/version")
+        }
+        "POST" => matches!(path, "/pd/api/v1/members" | "/pd/api/v1/admin/log"),
+        _ => path.starts_with("/pd/api/v1/members"),
+    }
 }
 
 async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -> HttpResponse {
@@ -97,7 +105,20 @@ async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpRespo
     }
     let path = request.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
-    match (request.method.as_str(), parts.as_slice()) {
+    let Some(input) = http::inputs::of_route(request, &parts) else { return error(404, "404 page not found") };
+    match input.check(request) {
+        Ok(()) => route(member, request, &parts).await,
+        // Tools probe for routes, and take only 404 for their absence.
+        Err(reason) if request.method == "GET" => {
+            let response = route(member, request, &parts).await;
+            if matches!(response.status, 404 | 503) { response } else { error(400, &reason) }
+        }
+        Err(reason) => error(400, &reason),
+    }
+}
+
+async fn route(member: &Rc<Member>, request: &HttpRequest, path: &[&str]) -> HttpResponse {
+    match (request.method.as_str(), path) {
         ("GET", ["pd", "api", "v1", "members"]) => json_of(&members(member)),
         ("GET", ["pd", "api", "v2", "members"]) => json_of(&json!({ "members": list(member) })),
         ("GET", ["pd", "api", "v1", "leader"]) => match member.leader() {
@@ -105,7 +126,12 @@ async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpRespo
             None => no_leader(),
         },
         ("GET", ["pd", "api", "v1", "health"]) => json_of(&health(member)),
-        ("GET", ["pd", "api", "v1", "ping"]) => HttpResponse::text(200, ""),
+        ("GET", ["pd", "ping"] | ["pd", "api", "v1", "ping"]) => HttpResponse::text(200, ""),
+        ("GET", ["pd", "api", "v2", "ready"]) => ready(member, request).await,
+        ("GET", ["pd", "api", "v2", "readyz"]) => match member.check_ready().await {
+            Ok(()) => HttpResponse::text(200, "ok\n"),
+            Err(reason) => HttpResponse::text(503, format!("{reason}\n")),
+        },
         ("GET", ["pd", "api", "v1", "version"]) => {
             json_of(&json!({ "version": ANNOUNCED_VERSION, "build_time": "", "hash": "", "branch": "" }))
         }
@@ -124,6 +150,7 @@ async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpRespo
             let Ok(number) = id.parse::<u64>() else { return error(400, "the member's id is not a number") };
             remove(member, |info| info.id == number, id).await
         }
+        ("POST", ["pd", "api", "v1", "members", "name", name]) => set_priority(member, name, request).await,
         ("POST", ["pd", "api", "v1", "members"]) => add(member, request).await,
         ("POST", ["pd", "api", "v1", "admin", "log"]) => http::process::post_log_level(&member.config, request),
         // etcd's own paths, which some tools probe.
@@ -143,6 +170,34 @@ async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpRespo
             }
             None => no_leader(),
         },
+    }
+}
+
+/// `GET /pd/api/v2/ready`, which fails with 500 as in PD.
+async fn ready(member: &Member, request: &HttpRequest) -> HttpResponse {
+    let outcome = member.check_ready().await;
+    let status = if outcome.is_ok() { 200 } else { 500 };
+    if Query::parse(&request.query).is_set("verbose") {
+        return HttpResponse::json(status, json!({ "region_loaded": outcome.is_ok() }).to_string());
+    }
+    HttpResponse::text(status, outcome.err().unwrap_or_default())
+}
+
+/// `POST /members/name/{name}` with `{"leader-priority": n}`.
+async fn set_priority(member: &Member, name: &str, request: &HttpRequest) -> HttpResponse {
+    let Some(term) = member.serving_term() else { return no_leader() };
+    let Some(id) = member.group().members.iter().find(|info| info.name == name).map(|info| info.id) else {
+        return error(404, &format!("not found, pd: {name}"));
+    };
+    let body: Value = serde_json::from_slice(&request.body).unwrap_or_default();
+    let Some(priority) = body["leader-priority"].as_i64().and_then(|priority| i32::try_from(priority).ok()) else {
+        return error(400, "leader-priority must be an integer of 32 bits");
+    };
+    let leader_state = Rc::clone(&term.leader_state);
+    let write = async move { leader_state.write(|state| state.set_leader_priority(id, priority)).await };
+    match term.requests.run(Box::pin(write)).await {
+        Ok(()) => json_of(&json!("success")),
+        Err(status) => error(503, &status.message),
     }
 }
 
@@ -221,6 +276,7 @@ fn to_json(member: &Member, info: &MemberInfo) -> Value {
         "member_id": info.id,
         "peer_urls": [info.url],
         "client_urls": info.client_urls(),
+        "leader_priority": member.leader_priority(info.id),
         "deploy_path": member.deploy_path(info.id),
         "binary_version": ANNOUNCED_VERSION,
         "git_hash": ANNOUNCED_HASH,

@@ -26,6 +26,7 @@ mod join;
 mod metrics;
 mod raft_client;
 mod raft_loop;
+mod readiness;
 mod requests;
 mod status;
 mod term;
@@ -227,17 +228,37 @@ impl Member {
     /// Transfers leadership to `to`, or to any other voter, and waits for the new leader. Returns false if this member
     /// is not the leader or there is no transferee.
     pub(crate) async fn transfer_leader(&self, to: Option<u64>) -> bool {
-        let started = self.node.borrow_mut().transfer_leader(lease_now(), to);
+        let started = self.start_transfer(to);
         if started {
-            self.lease_state.set(LeaseState::Invalid);
-            self.end_term();
-            self.wake.notify();
             let own = self.own_id();
             let other = || self.node.borrow().leader().is_some_and(|leader| leader != own).then_some(());
             // If the transfer times out, the next election settles the leadership.
             let _ = executor::timeout(TRANSFER_WAIT, self.changed.wait(other)).await;
         }
         started
+    }
+
+    fn start_transfer(&self, to: Option<u64>) -> bool {
+        let started = self.node.borrow_mut().transfer_leader(lease_now(), to);
+        if started {
+            self.lease_state.set(LeaseState::Invalid);
+            self.end_term();
+            self.wake.notify();
+        }
+        started
+    }
+
+    /// Transfers leadership to a member with a higher leader priority, once one is fit. Called after each tick.
+    fn yield_to_preferred_leader(&self) {
+        let Some(to) = self.node.borrow_mut().poll_preferred_leader(lease_now()) else { return };
+        let name = self.group().find(to).map(|member| member.name.clone());
+        tracing::info!(name, "transferring PD leadership to a member with a higher leader priority");
+        self.start_transfer(Some(to));
+    }
+
+    /// Returns the committed leader priority of member `id`.
+    fn leader_priority(&self, id: u64) -> i32 {
+        self.node.borrow().state().leader_priority(id)
     }
 
     /// Stops serving, and makes [`Member::run`] return `error`.

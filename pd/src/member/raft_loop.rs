@@ -110,6 +110,7 @@ impl Member {
             timers.tick = Some(executor::now() + self.config.raft_tick);
             drop(node);
             self.promote_caught_up_learner();
+            self.yield_to_preferred_leader();
             node = self.node.borrow_mut();
         }
         if self.raft_client.is_removal_confirmed() && !node.is_removal_confirmed() {

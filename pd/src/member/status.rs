@@ -110,7 +110,8 @@ impl Member {
     }
 
     fn to_pd(&self, member: &MemberInfo) -> pdpb::Member {
-        pdpb::Member { deploy_path: self.deploy_path(member.id), ..member.to_pd() }
+        let leader_priority = self.leader_priority(member.id);
+        pdpb::Member { deploy_path: self.deploy_path(member.id), leader_priority, ..member.to_pd() }
     }
 
     /// Returns the data directory of member `id`, which is known only for this member.

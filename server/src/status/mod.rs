@@ -1,5 +1,6 @@
 //! The status port: metrics, configuration and an HTML overview, served on core 0.
 
+mod inputs;
 mod metrics;
 mod page;
 
@@ -8,6 +9,7 @@ use std::sync::Arc;
 
 use base::{CoreId, RegionId};
 use executor::{Class, LogFault};
+use net::input::Query;
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
 use proto::rpc::LocalFuture;
 use shard::{CoreHost, ShardDescription, ShardMessage, reply};
@@ -86,6 +88,9 @@ impl HttpHandler for Status {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
         let status = self.clone();
         Box::pin(async move {
+            if let Err(reason) = inputs::check(&request) {
+                return HttpResponse::text(400, reason + "\n");
+            }
             if let Some(source) = status.node.config.source.as_deref().filter(|_| request.path == "/config") {
                 return status.config(source, &request).await;
             }
@@ -118,13 +123,8 @@ fn to_json(value: &impl serde::Serialize) -> String {
     serde_json::to_string_pretty(value).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
 }
 
-/// Returns the numeric query parameter `name`.
-fn query_number(query: &str, name: &str) -> Option<u64> {
-    query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
-}
-
 fn query_region(query: &str) -> Option<RegionId> {
-    query_number(query, "region").map(RegionId)
+    Query::parse(query).unsigned("region").map(RegionId)
 }
 
 fn missing_region() -> HttpResponse {
@@ -166,7 +166,7 @@ impl Status {
     /// Handles `/config`: `GET` shows the configuration, and `POST` sets the dotted keys of a JSON object.
     async fn config(&self, source: &dyn ConfigSource, request: &HttpRequest) -> HttpResponse {
         let update = async || {
-            if request.query.split('&').any(|part| part == "persist=true") {
+            if Query::parse(&request.query).is_set("persist") {
                 return Err("a change cannot be persisted; edit the configuration file instead".to_owned());
             }
             let changes = serde_json::from_slice(&request.body)
@@ -192,7 +192,7 @@ impl Status {
     async fn compute_hash(&self, query: &str) -> HttpResponse {
         let Some(region) = query_region(query) else { return missing_region() };
         let (sender, response) = reply();
-        let safe_point = query_number(query, "safe_point").unwrap_or(0);
+        let safe_point = Query::parse(query).unsigned("safe_point").unwrap_or(0);
         let control = ShardMessage::ComputeHash { region, safe_point, reply: sender };
         self.host.control(self.host.route(region), control);
         match response.wait().await.unwrap_or_else(|| Err(shard::TaskError::Refused("the node is shutting down"))) {

@@ -340,7 +340,8 @@ impl Controller {
             _ => {}
         }
         let Plan { desc, kind, .. } = operator.plan;
-        self.add_record(Record { region: id, desc, kind, status, text: operator.describe(now) }, reason);
+        let text = operator.describe(now);
+        self.add_record(Record { region: id, desc, kind, status, finished: now, text }, reason);
     }
 
     /// Counts and keeps a finished operator. A `reason` is appended to its text.

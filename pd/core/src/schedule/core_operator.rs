@@ -140,8 +140,8 @@ impl CoreOperators {
         let Some(operator) = self.running.remove(&region) else { return false };
         let cooldown = if status == OperatorStatus::Success { COOLDOWN } else { COOLDOWN_AFTER_FAILURE };
         self.cooldowns.insert((region, operator.plan.store), now + cooldown);
-        let text = operator.describe(now);
-        controller.add_record(Record { region, desc: operator.plan.desc(), kind: Kind::Core, status, text }, reason);
+        let (desc, text) = (operator.plan.desc(), operator.describe(now));
+        controller.add_record(Record { region, desc, kind: Kind::Core, status, finished: now, text }, reason);
         true
     }
 }

@@ -242,6 +242,7 @@ pub struct Record {
     pub desc: &'static str,
     pub kind: Kind,
     pub status: OperatorStatus,
+    pub finished: Instant,
     /// The operator in PD's format, followed by the reason if it did not succeed.
     pub text: String,
 }

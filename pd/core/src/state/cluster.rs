@@ -340,6 +340,7 @@ impl State {
         reserved.iter().any(|reserved| reserved == key)
             || key.starts_with(&self.keys.stores())
             || key.starts_with(&self.keys.store_starts())
+            || key.starts_with(&self.keys.members())
             || key.starts_with(&self.keys.unsafe_recovery())
             || key.starts_with(&self.keys.recovery())
             || key.starts_with(&self.keys.label_rule(""))

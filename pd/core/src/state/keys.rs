@@ -42,6 +42,16 @@ impl Keys {
         self.key("config")
     }
 
+    /// The leader priority of one member, decimal.
+    pub(super) fn leader_priority(&self, member: u64) -> Vec<u8> {
+        self.key(&format!("member/{member}/leader_priority"))
+    }
+
+    /// Prefix of the members' keys.
+    pub(super) fn members(&self) -> Vec<u8> {
+        self.key("member/")
+    }
+
     /// `metapb.Cluster`; present once the cluster is bootstrapped.
     pub fn cluster(&self) -> Vec<u8> {
         self.key("raft")

@@ -12,6 +12,7 @@ mod gc;
 mod ids;
 mod keys;
 mod keyspace;
+mod members;
 mod recovery;
 mod regions;
 mod resource_group;

@@ -94,7 +94,7 @@ impl Node {
     }
 
     /// Returns the other voters with their matched indexes.
-    fn voting_followers(&self) -> Vec<(PeerId, u64)> {
+    pub(super) fn voting_followers(&self) -> Vec<(PeerId, u64)> {
         let mut others = self.peer.followers();
         others.retain(|(member, _)| self.membership.voters().any(|voter| voter == member.0));
         others
@@ -102,7 +102,9 @@ impl Node {
 
     fn start_transfer(&mut self, now: Instant, to: Option<u64>) -> bool {
         let others = self.voting_followers();
-        let best = others.iter().max_by_key(|(member, matched)| (*matched, self.last_contact(member.0)));
+        let priority = |member: u64| self.has_caught_up(member).then(|| self.state.leader_priority(member));
+        let best =
+            others.iter().max_by_key(|(member, matched)| (*matched, priority(member.0), self.last_contact(member.0)));
         let Some(to) = to.map(PeerId).or(best.map(|(member, _)| *member)) else { return false };
         if !others.iter().any(|(member, _)| *member == to) {
             return false;

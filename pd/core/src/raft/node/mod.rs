@@ -9,6 +9,7 @@
 mod conf_change;
 mod leadership;
 mod persist;
+mod priority;
 mod snapshot;
 
 pub use persist::Write;
@@ -112,6 +113,7 @@ pub struct Node {
     /// The term and vote in the most recently started write.
     written_vote: (u64, u64),
     stall: StallDetector,
+    candidates: priority::Candidates,
     /// Outgoing messages, each batch with the number of the `Persist` effect that must be durable first.
     held_messages: VecDeque<(u64, Vec<Message>)>,
     outputs: Vec<Output>,
@@ -164,6 +166,7 @@ impl Node {
             durable: 0,
             written_vote: (hard_state.term, hard_state.vote),
             stall: StallDetector::new(config.tick),
+            candidates: priority::Candidates::default(),
             held_messages: VecDeque::new(),
             outputs: Vec::new(),
             image_wanted: stage != Stage::Probing,

@@ -109,6 +109,12 @@ impl PlacementRules {
         &self.spans[self.span_at(&region.meta.start_key)].in_force
     }
 
+    /// Returns, for each part of a rule's range in key order, whether a later rule or group cancels it there.
+    pub fn cancellations<'a>(&'a self, rule: &'a Rule) -> impl Iterator<Item = bool> {
+        let spans = self.spans[self.span_at(&rule.start_key)..].iter().take_while(|span| rule.covers(&span.start));
+        spans.map(|span| !span.in_force.iter().any(|kept| kept.group_id == rule.group_id && kept.id == rule.id))
+    }
+
     /// Returns how many voters and how many peers in all the rules of a region ask for.
     pub fn wanted(&self, region: &Region) -> (usize, usize) {
         let rules = self.of(region);

@@ -111,7 +111,8 @@ impl RuleSet {
         Ok(())
     }
 
-    pub(super) fn insert(&mut self, rule: Rule) {
+    /// Like [`RuleSet::set_rule`], for a rule that a PD has already accepted.
+    pub fn insert(&mut self, rule: Rule) {
         self.rules.insert((rule.group_id.clone(), rule.id.clone()), Rc::new(rule));
     }
 

@@ -7,6 +7,15 @@ use proto::rpc::{CallContext, Metadata};
 use std::time::Duration;
 
 #[test]
+fn an_initial_cluster_of_any_size_serves() {
+    for size in [2, 4, 7, 9] {
+        let cluster = Cluster::new(size);
+        cluster.bootstrap();
+        assert_eq!(cluster.members(size - 1).members.len(), size);
+    }
+}
+
+#[test]
 fn a_follower_forwards_for_a_client_that_is_cut_from_the_leader() {
     let cluster = Cluster::new(3);
     cluster.bootstrap();

@@ -323,7 +323,7 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
     ];
     // `v1` stands for `/pd/api/v1`.
     let pd_routes = [
-        (ANYONE, "GET", "/health v1/ping"),
+        (ANYONE, "GET", "/health v1/ping /pd/ping v2/ready v2/readyz"),
         (
             KNOWN,
             "GET",

@@ -1,0 +1,20 @@
+//! The parameters and the body of every route of the status port.
+
+use net::HttpRequest;
+use net::input::{Input, Param, Shape};
+
+/// Refuses a parameter or a field that the route would not read. Passes an unknown route, which gets 404 or 405.
+pub(super) fn check(request: &HttpRequest) -> Result<(), String> {
+    let input = match (request.method.as_str(), request.path.as_str()) {
+        ("GET", "/metrics" | "/status" | "/survey" | "/engine_type") => Input::NONE,
+        ("GET", "/consistency") => Input::query(&[("region", Param::Unsigned), ("safe_point", Param::Unsigned)]),
+        ("GET", "/region") => Input::query(&[("region", Param::Unsigned)]),
+        // TiKV's switches for the details that these two responses always have.
+        ("GET", "/ready") => Input::query(&[("verbose", Param::Switch)]),
+        ("GET", "/config") => Input::query(&[("full", Param::Switch)]),
+        // The configuration refuses an unknown key itself.
+        ("POST", "/config") => Input { query: &[("persist", Param::Switch)], body: Shape::Any },
+        _ => return Ok(()),
+    };
+    input.check(request)
+}
