@@ -101,7 +101,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim soak bitflips faults fuzz tidb-suite tidb-workloads backup-test changes-test authorization-test dist-test audit
+.PHONY: sim soak bitflips faults tiup-test fuzz tidb-suite tidb-workloads backup-test changes-test authorization-test dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -121,6 +121,10 @@ bitflips:
 ## MINUTES (20), SEED, FAULTS_FLAGS (-h). Needs Go, and root for hung disks.
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
+
+## Rolling restarts with TiUP's requests, under client-go: no write may fail or wait over 1 s. ROUNDS (2). Needs Go, and an idle machine.
+tiup-test:
+	scripts/tiup.sh $(if $(ROUNDS),-rounds $(ROUNDS))
 
 ## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER names one of fuzz/fuzz_targets to run alone.
 fuzz:
