@@ -160,7 +160,9 @@ async fn start_pds(
 fn small_disk_variables(config: &Config) -> impl Iterator<Item = (&'static str, &'static str)> {
     let reserve = config.reserve_space.is_none().then_some(("BASALT_STORAGE__RESERVE_SPACE", "256MiB"));
     let segment = config.log_segment_size.is_none().then_some(("BASALT_BASALT__LOG_SEGMENT_SIZE", "4MiB"));
-    reserve.into_iter().chain(segment)
+    // Each retained segment is an open file, so their number stays as in a full-size node.
+    let retention = config.log_retention.is_none().then_some(("BASALT_BASALT__LOG_RETENTION", "256MiB"));
+    [reserve, segment, retention].into_iter().flatten()
 }
 
 fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, pd: &str) -> Command {

@@ -57,7 +57,7 @@ def dev(
     folder: Path,
     nodes: int = 1,
     config: str = "",
-    cores: int = 1,
+    cores: "int | None" = 1,
     keeps_data: bool = False,
     pds: int = 1,
     flags: Sequence[str] = (),
@@ -71,7 +71,8 @@ def dev(
     (folder / "node.toml").write_text(config)
     log = folder / "log"
     command = [os.fspath(binary()), "dev", "--die-with-parent", "--pd-port", "0", "--allow-buffered"]
-    command += ["--nodes", str(nodes), "--cores", str(cores), "--pds", str(pds), *flags]
+    command += ["--nodes", str(nodes), "--pds", str(pds), *flags]
+    command += [] if cores is None else ["--cores", str(cores)]
     command += ["--data-dir", os.fspath(folder / "data"), "--config", os.fspath(folder / "node.toml")]
     with log.open("ab") as errors:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors)
