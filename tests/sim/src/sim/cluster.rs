@@ -493,6 +493,7 @@ impl Cluster {
         };
         self.txns.iter().for_each(|txns| txns.check_feeds(&history));
         let (regions, replicas) = self.wait_until_equal();
+        (0..self.nodes.len()).for_each(|node| self.wait_until_ready(node, RECOVERY_LIMIT));
         // This wait is longer than the rest of a mixed run.
         if self.plan.imports && (!self.plan.is_mixed() || self.prng.one_in(10)) {
             self.wait_until_imports_are_collected();

@@ -39,6 +39,7 @@ mod pd_recovery_scenarios;
 mod quorum_loss;
 mod quorum_loss_scenario;
 mod raw_model;
+mod readiness_scenarios;
 mod repair_scenarios;
 mod rules;
 mod scenarios;

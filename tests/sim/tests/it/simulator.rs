@@ -349,6 +349,16 @@ fn three_quiet_nodes(seed: u64) -> Cluster {
 }
 
 #[test]
+fn a_restarted_node_is_ready_only_after_it_has_caught_up() {
+    (0..4).for_each(|seed| three_quiet_nodes(seed).restart_far_behind(seed % 2 == 1));
+}
+
+#[test]
+fn a_restarted_node_without_a_quorum_waits_for_a_limited_time() {
+    three_quiet_nodes(0).restart_without_quorum();
+}
+
+#[test]
 fn hibernating_leader_that_receives_nothing_is_replaced() {
     (0..3).for_each(|seed| three_quiet_nodes(seed).cut_hibernating_leader_inbound());
 }
