@@ -1,5 +1,6 @@
 //! PD's counters.
 
+use base::metrics::LatencyHistogram;
 pub(crate) use base::metrics::add;
 
 base::metrics! {
@@ -20,5 +21,19 @@ base::metrics! {
         Counter stall_transfers_total "Leader transfers caused by a stalled disk.";
         Counter clock_steps_backward_total "Backward steps of the wall clock while this member was the leader.";
         Counter clock_steps_forward_total "Forward steps of the wall clock while this member was the leader.";
+        ..latencies: Latencies
+    }
+}
+
+/// The histograms of one member.
+#[derive(Debug, Default)]
+pub(crate) struct Latencies {
+    pub(crate) journal_writes: LatencyHistogram,
+    pub(crate) tso_requests: LatencyHistogram,
+}
+
+impl PdMetrics {
+    pub(crate) fn latencies(&self) -> &Latencies {
+        &self.latencies
     }
 }

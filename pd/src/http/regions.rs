@@ -3,14 +3,14 @@
 use super::encoding::{Query, query_key, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
 use crate::leader::LeaderState;
+use crate::leader::regions::checks::CHECKS;
 use crate::leader::scheduling::split::split_at;
 use crate::slices::visit_all;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use net::{HttpRequest, HttpResponse};
 use pd_core::region_tree::{Region, RegionTree};
-use pd_core::schedule::view::{is_leader_peer, is_pending, peer_on, voters};
-use pd_core::schedule::{Scheduler, merge};
+use pd_core::schedule::view::{is_leader_peer, is_pending, peer_on};
 use proto::metapb;
 use proto::pdpb::PeerStats;
 use serde_json::{Value, json};
@@ -26,8 +26,6 @@ const LIST_DEFAULT: i64 = 16;
 const HISTOGRAM_KEYS_MIN: u64 = 1000;
 /// Maximum length of a list by rank, as in PD.
 const TOP_MAX: usize = 10_240;
-/// The size above which nodes split a region by default. PD does not know their configuration.
-const REGION_MAX_MIB: u64 = 384;
 
 pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Query) -> Reply {
     let lists = leader_state.regions.lists();
@@ -64,7 +62,7 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
                 return histogram(&region_tree, query, |region| region.approximate_keys, HISTOGRAM_KEYS_MIN).await;
             }
             ["check", name] => {
-                let check = check(name).ok_or_else(Failure::not_found)?;
+                let (_, check) = CHECKS.into_iter().find(|(known, _)| known == name).ok_or_else(Failure::not_found)?;
                 lists.select(region_tree.iter(), |region| check(&leader_state.scheduler(), region)).await?
             }
             ["count"] => return ok(json!({ "count": region_tree.len(), "regions": null })),
@@ -158,28 +156,6 @@ async fn holes(region_tree: &RegionTree) -> Reply {
     .await;
     holes.extend(covered.map(|start| [hex::encode_upper(start), String::new()]));
     ok(json!(holes))
-}
-
-/// Returns the filter of the list `/regions/check/{name}`, or `None` if there is no such list.
-fn check(name: &str) -> Option<fn(&Scheduler, &Region) -> bool> {
-    Some(match name {
-        "miss-peer" => |scheduler, region| {
-            let (wanted_voters, wanted_peers) = scheduler.rules().wanted(region);
-            voters(region).len() < wanted_voters || region.meta.peers.len() < wanted_peers
-        },
-        "extra-peer" => |scheduler, region| voters(region).len() > scheduler.rules().wanted(region).0,
-        "offline-peer" => |scheduler, region| {
-            let is_offline = |peer: &metapb::Peer| scheduler.stores().get(&peer.store_id).is_none_or(|s| !s.is_up());
-            region.meta.peers.iter().any(is_offline)
-        },
-        "empty-region" => |_, region| region.size_mib() <= 1,
-        "oversized-region" => |_, region| region.size_mib() > REGION_MAX_MIB,
-        "undersized-region" => |scheduler, region| merge::is_small(scheduler.config(), region),
-        "down-peer" => |_, region| !region.down_peers.is_empty(),
-        "pending-peer" => |_, region| !region.pending_peers.is_empty(),
-        "learner-peer" => |_, region| region.meta.peers.iter().any(|peer| peer_has_type(region, peer, "learner")),
-        _ => return None,
-    })
 }
 
 /// Returns whether a peer is of the `kind` that `type=` names. `all` matches every peer.

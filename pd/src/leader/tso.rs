@@ -71,9 +71,11 @@ impl TsoAllocator {
 /// # Errors
 /// UNKNOWN if `count` is zero or too large. UNAVAILABLE if the bound cannot be persisted or leadership is lost.
 pub(crate) async fn alloc_timestamps(leader_state: &Rc<LeaderState>, count: u32) -> Result<Timestamp, Status> {
+    let started = executor::now();
     let allocated = alloc_with_retries(leader_state, count).await;
     match &allocated {
         Ok(_) => {
+            leader_state.metrics.latencies().tso_requests.observe(executor::now().since(started), 1);
             add(&leader_state.metrics.tso_requests_total, 1);
             add(&leader_state.metrics.tso_timestamps_total, u64::from(count));
         }

@@ -1,5 +1,7 @@
 //! Declares and renders a member's `/metrics`.
 
+mod upstream;
+
 use std::collections::BTreeSet;
 
 use base::metrics::{Family, Samples, Table};
@@ -38,9 +40,6 @@ base::metrics! {
         Gauge keys_bytes "Bytes in the etcd key space." = leader_state.peek().space().bytes() as u64;
         Gauge journal_backlog_bytes "Bytes in the proposal queue." = leader_state.proposals.backlog() as u64;
         Gauge clock_lead_seconds "How far cluster time is ahead of the wall clock." = leader_state.clock.offset().as_secs();
-        Gauge cluster_status["type"] "Stores by status." = Samples::labelled(StoreStatus::ALL.map(|status| {
-            ([format!("store_{}_count", status.name().to_lowercase())], count_stores(leader_state, status))
-        }));
         Gauge replica_differs["region", "store"] "1 for each replica whose data is not the majority's, in up to 100 regions."
             = Samples::labelled(odd_replicas(leader_state).into_iter().map(|labels| (labels, 1)));
         Gauge schedule_up_stores "Stores with the status Up." = count_stores(leader_state, StoreStatus::Up);
@@ -116,6 +115,7 @@ fn read_store(leader_state: &LeaderState, store: &Store) -> Vec<Family> {
 
 fn read_leader(leader_state: &LeaderState) -> Vec<Family> {
     let mut families = LEADER.read(leader_state, &[]);
+    families.extend(upstream::LEADER.read(leader_state, &[]));
     families.extend(leader_state.regions.health().iter().flat_map(|health| REGIONS.read(health, &[])));
     let stores = leader_state.peek().stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
     families.extend(stores.flat_map(|store| read_store(leader_state, &store)));
@@ -138,7 +138,11 @@ pub fn metric_families() -> [Vec<Family>; 2] {
     let member = [PdMetrics::TABLE.describe(), RAFT.describe(), AUTHORIZATION.describe(), ENCRYPTION.describe()];
     let process = [EXECUTOR.describe(), NET.describe(), RELOADS.describe(), PROCESS.describe()];
     let leader = [LEADER.describe(), REQUESTS.describe(), REGIONS.describe(), STORE.describe()];
-    [[member.concat(), process.concat()].concat(), leader.concat()]
+    let standard = [upstream::MEMBER.describe(), upstream::QUOTA.describe(), diagnostics::process::metric_families()];
+    [
+        [member.concat(), process.concat(), standard.concat()].concat(),
+        [leader.concat(), upstream::LEADER.describe()].concat(),
+    ]
 }
 
 pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
@@ -150,6 +154,9 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(RELOADS.read(&reloads, &[]));
     families.extend(member.config.server.authorizer.iter().flat_map(|authorizer| AUTHORIZATION.read(authorizer, &[])));
     families.extend(PROCESS.read(&(), &[]));
+    families.extend(diagnostics::process::read_metrics());
+    families.extend(upstream::QUOTA.read(&(), &[]));
+    families.extend(upstream::MEMBER.read(member, &[]));
     families.extend(ENCRYPTION.read(&member.config.journal.encryption, &[]));
     families.extend(member.serving_term().iter().flat_map(|term| read_leader(&term.leader_state)));
     families.extend(member.serving_term().iter().flat_map(|term| REQUESTS.read(&term.requests, &[])));

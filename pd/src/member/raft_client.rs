@@ -4,6 +4,7 @@
 
 use super::conf_change::to_wire;
 use super::group::{Group, MemberInfo};
+use base::metrics::{LatencyHistogram, Samples};
 use bytes::Bytes;
 use executor::{Class, Notify, Task};
 use futures_util::FutureExt as _;
@@ -61,6 +62,7 @@ struct Connection {
     wake: Notify,
     is_sending_snapshot: Cell<bool>,
     round_trip: RefCell<RoundTrip>,
+    round_trips: LatencyHistogram,
     task: RefCell<Option<Task<()>>>,
 }
 
@@ -112,6 +114,7 @@ impl RaftClient {
                     wake: Notify::new(),
                     is_sending_snapshot: Cell::new(false),
                     round_trip: RefCell::default(),
+                    round_trips: LatencyHistogram::default(),
                     task: RefCell::new(None),
                 });
                 let run = run(Rc::clone(&connection), self.group, self.own_id, Rc::clone(&self.removal));
@@ -141,6 +144,12 @@ impl RaftClient {
     pub(crate) fn round_trip(&self) -> Duration {
         let connections = self.connections.borrow();
         connections.values().map(|connection| connection.round_trip.borrow().estimate()).max().unwrap_or_default()
+    }
+
+    /// Returns the histogram of round trips to each other member, labelled with its id in hexadecimal, as in etcd.
+    pub(crate) fn round_trips(&self) -> Samples {
+        let connections = self.connections.borrow();
+        Samples::of(connections.iter().map(|(id, connection)| ([format!("{id:x}")], connection.round_trips.read())))
     }
 
     /// Queues a message, or drops it if the queue is full or the recipient is unknown.
@@ -240,7 +249,9 @@ async fn measure_round_trips(connection: &Connection) -> Infallible {
         executor::sleep(PROBE_INTERVAL).await;
         let sent = executor::now();
         if health.check(CallContext::default(), &HealthCheckRequest::default()).await.is_ok() {
-            connection.round_trip.borrow_mut().record(executor::now().since(sent));
+            let took = executor::now().since(sent);
+            connection.round_trip.borrow_mut().record(took);
+            connection.round_trips.observe(took, 1);
         }
     }
 }

@@ -230,7 +230,13 @@ impl Member {
                 }
                 let image = self.journal.wants_checkpoint(record.len()).then(|| self.node.borrow_mut().image());
                 add(&self.metrics.journal_images_total, u64::from(image.is_some()));
-                Some(InFlightWrite { done: self.journal.append(record, image), is_raft_write: true })
+                let (metrics, started) = (Rc::clone(&self.metrics), executor::now());
+                let observe =
+                    move |_: &_| metrics.latencies().journal_writes.observe(executor::now().since(started), 1);
+                Some(InFlightWrite {
+                    done: Box::pin(self.journal.append(record, image).inspect(observe)),
+                    is_raft_write: true,
+                })
             }
             Some(Write::Image(image)) => {
                 add(&self.metrics.journal_images_total, 1);

@@ -4,6 +4,7 @@
 //! the heartbeats of their stores.
 
 use super::LeaderState;
+use super::checks::CHECKS;
 use pd_client::Difference;
 use pd_core::region_tree::Region;
 use pd_core::schedule::DISCONNECTED_AFTER;
@@ -39,6 +40,8 @@ pub(crate) struct RegionHealth {
     pub(crate) under_replicated: u64,
     /// Regions without a leader that is known, connected and reporting.
     pub(crate) leaderless: u64,
+    /// Regions that meet each of [`CHECKS`].
+    pub(crate) by_check: [u64; CHECKS.len()],
 }
 
 impl RegionHealth {
@@ -110,6 +113,9 @@ fn count_batch(
     let (now_s, mut last) = (executor::unix_time().seconds(), None);
     for region in region_tree.after_id(cursor).take(BATCH) {
         health.add(region, scheduler.rules().wanted(region), connected, now_s);
+        for (count, (_, check)) in health.by_check.iter_mut().zip(CHECKS) {
+            *count += u64::from(check(&scheduler, region));
+        }
         last = Some(region.meta.id);
     }
     last

@@ -1,6 +1,7 @@
 //! What the leader knows of the regions. Only this module changes the region tree, so the stored metadata, the resolved
 //! timestamps, the waiting lookups and the scheduler all learn of a change.
 
+pub(crate) mod checks;
 pub(crate) mod health;
 pub(crate) mod lists;
 pub(super) mod pending_lookup;
