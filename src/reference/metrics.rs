@@ -7,8 +7,9 @@ const INTRODUCTION: &str = "# Metrics
 Nodes serve `/metrics` on the status port, and PD members on the client port, in the Prometheus text format.
 [Monitoring](../monitoring.md) describes the alert rules and the dashboard.
 
-A node reports most metrics per core or per shard; sum over `core` and `shard` for the node's total. The TLS and
+A node reports most `basalt_` metrics per core or per shard; sum over `core` and `shard` for the node's total. The TLS and
 HTTP request counters of the status port have the extra label `port=\"status\"`.
+Metrics with [TiKV's names](../monitoring.md#tikvs-alerts-and-dashboards) are totals unless they have the label `core`.
 A metric without samples is omitted.
 ";
 

@@ -21,6 +21,9 @@ LINT_EXCEPTIONS = {
     r"basalt_admission_wait_nanoseconds use base unit",
     # A counter with upstream PD's name, which its dashboards read.
     r'pd_schedule_operators_count .*"_(total|count)" suffix',
+    # More names of TiKV and PD.
+    r'(pd_tso_events|tikv_engine_flow_bytes|tikv_coprocessor_request_error) .*"_total" suffix',
+    r'tikv_(raftstore_(region_count|snapshot_traffic_total)|scheduler_contex_total) .*"_(total|count)" suffix',
 }
 """What `promtool check metrics` reports about released names, which must not change."""
 
@@ -151,6 +154,23 @@ def test_every_dashboard_query_returns_data(server):
     assert [query for query in queries if not has_data(query)] == []
 
 
+def test_a_healthy_cluster_gives_the_stock_alerts_no_cause(server):
+    """Those on latency and CPU are left out, because they depend on the machine's load."""
+    for query in [
+        "tikv_critical_error_total",
+        "tikv_channel_full_total",
+        "changes(process_start_time_seconds[5m])",
+        'tikv_raftstore_log_lag_count - ignoring (le) tikv_raftstore_log_lag_bucket{le=~"4096(.0)?"}',
+        "histogram_quantile(1, sum by (le) (tikv_raftstore_region_size_bucket)) > bool 2^30",
+        "process_resident_memory_bytes / tikv_server_memory_quota_bytes > bool 0.8",
+        "process_resident_memory_bytes / pd_service_memory_quota_bytes > bool 0.8",
+        'pd_tso_events{type="system_time_slow"}',
+        'pd_regions_status{type=~"(miss|down).peer.*"} and on (instance) etcd_server_is_leader == 1',
+        'pd_cluster_status{type=~"store_(down|disconnected|unhealth|low_space)_count"}',
+    ]:
+        assert set(server.values(query)) == {0}, query
+
+
 def test_two_killed_nodes_fire_alerts_within_30_seconds(cluster, server):
     expected = {"BasaltNodeUnreachable": 2, "BasaltStoreDisconnected": 2, "BasaltRegionsUnavailable": 1}
 
@@ -175,5 +195,6 @@ def test_two_killed_nodes_fire_alerts_within_30_seconds(cluster, server):
 
     silent = {int(labels["store"]) for labels, _ in server.query('pd_store_status{status="Disconnected"}')}
     assert silent == {node["store_id"] for node in victims}
+    assert server.values('pd_cluster_status{type="store_disconnected_count"}') == [2]
     assert server.values("pd_regions_unavailable") == server.values("pd_regions")
     assert server.values("pd_regions_under_replicated") == server.values("pd_regions")
