@@ -30,10 +30,10 @@ const longestFirst = (stages) => [...stages].sort((a, b) => b[1] - a[1]);
 function grouped(requests) {
   /** @type {{ key: string, members: SlowRequest[] }[]} */
   const groups = [];
-  for (const request of requests) {
+  for (const request of [...requests].sort((a, b) => b.time_ms - a.time_ms)) {
     const { time_ms, store, core, command, stages, lock } = request;
     const key = JSON.stringify([store, core, command, longestFirst(stages)[0]?.[0], lock]);
-    const group = groups.find((other) => other.key === key && Math.abs(other.members[0].time_ms - time_ms) < GROUP_MS);
+    const group = groups.find((other) => other.key === key && other.members[0].time_ms - time_ms < GROUP_MS);
     if (group) group.members.push(request);
     else groups.push({ key, members: [request] });
   }
@@ -46,7 +46,7 @@ function grouped(requests) {
  */
 function row(group) {
   const slowest = group.reduce((a, b) => (b.total_us > a.total_us ? b : a));
-  const { time_ms, store, core, region, command, total_us, stages, lock } = slowest;
+  const { store, core, region, command, total_us, stages, lock } = slowest;
   const [longest, ...others] = longestFirst(stages);
   const cause = element("td", "", element("b", "cause", longest ? describe(longest) : ""));
   const notable = others.filter(([, micros]) => micros >= total_us / 20);
@@ -65,7 +65,7 @@ function row(group) {
   const more = otherRegions ? ` and ${counted(otherRegions, "other")}` : "";
   const place = `store ${store}, core ${core}${region ? `, region ${region}${more}` : ""}`;
   const name = group.length > 1 ? `${command} × ${group.length}` : command;
-  const cells = [clock(time_ms), name, place, duration(total_us), bar(parts)];
+  const cells = [clock(group[0].time_ms), name, place, duration(total_us), bar(parts)];
   return element("tr", "", ...cells.map((cell) => element("td", "tight", cell)), cause);
 }
 
