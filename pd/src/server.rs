@@ -272,7 +272,7 @@ fn bootstrap(
             // fails, with an error that names both groups.
             initial.check(0, &single_member(load()?.cluster_id()))?;
         }
-        if initial.members.len() % 2 == 0 {
+        if initial.members.len().is_multiple_of(2) {
             tracing::warn!("an even number of PD members tolerates no more failures than one fewer; add a member");
         }
         return Ok(PersistentState::bootstrapping(initial.own_id, initial.membership()));
