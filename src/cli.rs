@@ -47,7 +47,7 @@ pub struct DevArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 1)]
     pub nodes: usize,
-    /// Number of PD members: 1, 3 or 5. They listen on consecutive ports, starting at --pd-port.
+    /// Number of PD members, from 1 to 9. They listen on consecutive ports, starting at --pd-port.
     #[arg(long, default_value_t = 1)]
     pub pds: u16,
     /// Run full-size nodes with this many cores each; 0 chooses as `basalt serve` does. Without it, a node is small: it

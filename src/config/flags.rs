@@ -85,7 +85,7 @@ pub struct PdArgs {
     /// Comma-separated URLs at which other members reach --peer-urls.
     #[arg(long)]
     pub advertise_peer_urls: Option<String>,
-    /// All 1, 3 or 5 members of a new PD cluster, including this one, as comma-separated name=http://host:port.
+    /// All 1 to 9 members of a new PD cluster, including this one, as comma-separated name=http://host:port.
     /// Defaults to this member alone. An existing data directory keeps its members, but URLs given here override the
     /// stored ones.
     #[arg(long, value_delimiter = ',')]

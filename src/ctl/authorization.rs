@@ -7,11 +7,13 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use auth::{Access, Change, Grant, Policy};
 use clap::Subcommand;
+use net::input::Shape;
 use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::console::{Console, note};
 use super::escape;
+use super::json_file;
 use super::output::{Format, display, items, table};
 use super::pd_api::{get, post};
 
@@ -132,8 +134,9 @@ pub(super) async fn run(
         AuthCommand::Export => return console.print(&(escape::json(&fetch().await?["policy"]) + "\n")),
         AuthCommand::Import { file } => {
             let what = format!("failed to read the policy in {}", file.display());
-            let text = executor::fs::read(&file).await.context(what.clone())?;
-            Change::Import { policy: serde_json::from_slice(&text).context(what)? }
+            // A policy refuses unknown fields itself.
+            let policy = json_file::read(&file).and_then(|text| json_file::parse(&text, Shape::Any));
+            Change::Import { policy: policy.context(what)? }
         }
         AuthCommand::User(UserCommand::Add { user, roles }) => Change::AddUser { user, roles },
         AuthCommand::User(UserCommand::Unassign { user, roles }) => Change::UnassignRoles { user, roles },

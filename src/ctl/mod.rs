@@ -9,6 +9,7 @@ mod console;
 mod encryption;
 mod escape;
 mod health;
+mod json_file;
 mod keys;
 mod keyspaces;
 mod labels;
@@ -35,12 +36,20 @@ use keyspaces::KeyspaceCommand;
 use output::Format;
 pub(crate) use pd_api::pd_command_usage;
 use pd_api::{PdCommand, PdRequest};
+use rules::RuleCommand;
 
 /// The arguments of `basalt ctl`.
 #[derive(clap::Args)]
 pub struct CtlArgs {
     /// Comma-separated PD addresses.
-    #[arg(long, short = 'u', global = true, value_delimiter = ',', default_value = "127.0.0.1:2379", env = "BASALT_PD")]
+    #[arg(
+        long,
+        short = 'u',
+        global = true,
+        value_delimiter = ',',
+        default_value = "127.0.0.1:2379",
+        env = "BASALT_PD"
+    )]
     pd: Vec<String>,
     /// Print the result as one JSON document.
     #[arg(long, global = true)]
@@ -136,6 +145,11 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
     let tls = args.security.config().load()?;
     let connect = async || Cluster::connect(&args.pd, tls.clone()).await;
     match args.command {
+        CtlCommand::Pd(PdCommand::Rule { command: Some(RuleCommand::Delete { group, id }) }) => {
+            let cluster = connect().await?;
+            rules::check_exists(&group, id.as_deref(), &cluster).await?;
+            show(&RuleCommand::Delete { group, id }.into_request()?, &cluster, console).await
+        }
         CtlCommand::Pd(command) => {
             let request = command.into_request()?;
             show(&request, &connect().await?, console).await
@@ -165,6 +179,9 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
 /// Sends a request to PD and prints the response.
 async fn show(request: &PdRequest, cluster: &Cluster, console: &Console) -> Result<()> {
     let response = cluster.http(request).await?;
+    if request.format == Format::Rules {
+        return console.result(&response, &output::render(Format::Rules, &rules::annotate(&response, cluster).await?));
+    }
     // For a missing region, PD returns one with ID 0.
     ensure!(request.format != Format::Region || response["id"].as_u64() > Some(0), "region not found");
     console.result(&response, &output::render(request.format, &response))?;

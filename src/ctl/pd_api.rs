@@ -221,6 +221,9 @@ pub(super) enum MemberCommand {
     /// Change the leader.
     #[command(subcommand, arg_required_else_help = false)]
     Leader(LeaderCommand),
+    /// Set a member's leader priority, which is 0 by default. The healthy member with the highest one leads.
+    #[command(alias = "leader_priority", allow_negative_numbers = true)]
+    LeaderPriority { name: String, priority: i32 },
 }
 
 #[derive(Subcommand)]
@@ -417,6 +420,9 @@ fn member(command: MemberCommand) -> PdRequest {
         MemberCommand::Add { url } => PdRequest { format: Format::Fields, ..post("/members", json!({ "url": url })) },
         MemberCommand::Delete(MemberSelector::Name { name }) => delete(format!("/members/name/{name}")),
         MemberCommand::Delete(MemberSelector::Id { id }) => delete(format!("/members/id/{id}")),
+        MemberCommand::LeaderPriority { name, priority } => {
+            post(format!("/members/name/{name}"), json!({ "leader-priority": priority }))
+        }
         MemberCommand::Leader(LeaderCommand::Resign) => post("/leader/resign", json!({})),
         MemberCommand::Leader(LeaderCommand::Transfer { name }) => post(format!("/leader/transfer/{name}"), json!({})),
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use net::input::{OTHER, Shape};
 use pd_client::Watermarks;
 use pd_core::state::RECOVERY_BARRIER;
 use pd_core::tso::Timestamp;
@@ -13,6 +14,7 @@ use serde_json::{Value, json};
 use server::StoreSurvey;
 
 use super::console::Console;
+use super::json_file;
 use crate::config::{Config, Machine, Sizing};
 use crate::engine::RocksSource;
 
@@ -129,7 +131,9 @@ async fn read_directory(dir: &Path, config: Option<&Path>) -> Result<StoreSurvey
 }
 
 fn read_saved(path: &Path) -> Result<Vec<StoreSurvey>> {
-    Ok(serde_json::from_slice(&std::fs::read(path)?)?)
+    // A misspelt watermark would be 0. The other fields are required.
+    let shape = Shape::List(&Shape::Object(&[("watermarks", pd::WATERMARKS_SHAPE), (OTHER, Shape::Any)]));
+    json_file::parse(&json_file::read(path)?, shape)
 }
 
 async fn apply(findings: &Findings, keyspaces: &[(String, u32)], pd: &[String], tls: Option<&net::Tls>) -> Result<()> {

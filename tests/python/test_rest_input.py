@@ -1,0 +1,204 @@
+"""Each REST parameter, body field and field of a rule file is honoured or refused."""
+
+import json
+import time
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+
+import pytest
+from client.ctl import Ctl
+from client.patience import wait_for
+from client.process import dev
+from client.servers import Server
+from test_start_scripts import free_addresses
+
+RULE = {"group_id": "g", "id": "r", "role": "voter", "count": 1}
+EVICT = "evict-leader-scheduler"
+
+
+def request(address, line, body=None):
+    method, path = line.split()
+    with closing(HTTPConnection(address, timeout=60)) as connection:
+        text = body if body is None or isinstance(body, str) else json.dumps(body)
+        connection.request(method, path if path.startswith("/") else f"/pd/api/v1/{path}", text)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
+
+
+def ok(address, line, body=None):
+    status, text = request(address, line, body)
+    assert status == 200, (line, text)
+    return json.loads(text or "null")
+
+
+@pytest.fixture(scope="module")
+def pd(folder):
+    with dev(folder / "rest-input", nodes=2) as about:
+        yield about["pd"]
+
+
+@pytest.fixture(scope="module")
+def stores(pd):
+    return [item["store"] for item in ok(pd, "GET stores")["stores"]]
+
+
+@pytest.mark.parametrize(
+    ("line", "body", "named"),
+    [
+        ("GET stores?status=0", None, "status"),
+        ("GET stores?state=gone", None, "gone"),
+        ("GET stores/check?state=Up&state=gone", None, "gone"),
+        ("GET regions?limit=1", None, "limit"),
+        ("GET regions/key?key=a&key=b", None, "repeated"),
+        ("GET regions/key?format=base64", None, "format"),
+        ("GET regions/store/1?type=boss", None, "type"),
+        ("GET operators?kind=any", None, "kind"),
+        ("GET members?name=a", None, "name"),
+        ("GET /metrics?name=a", None, "name"),
+        ("GET stores", {"state": 1}, "state"),
+        ("DELETE operators?region_id=2", None, "region_id"),
+        ("POST config?ttl=5", {"leader-schedule-limit": 0}, "ttl"),
+        ("POST config", '{"merge-schedule-limit": 1, "merge-schedule-limit": 2}', "repeated"),
+        ("POST config", {"schedule": {"schedulers-v2": [{"type": "shuffle-leader"}]}}, "shuffle-leader"),
+        ("POST config", {"isolation-level": "rack"}, "location-labels"),
+        ("POST config/replication-mode", {"replication-mode": "dr-auto-sync"}, "majority"),
+        ("POST config/rule", {**RULE, "label_constraints": [{"key": "a", "op": "notIn", "value": ["b"]}]}, "value"),
+        ("POST config/rules/batch", [{**RULE, "action": "add", "overide": True}], "overide"),
+        ("PATCH config/region-label/rules", {"delete": ["a"]}, "delete"),
+        ("POST stores/limit", {"rate": 1, "label": {"zone": "a"}}, "label"),
+        ("POST stores/limit", {"rate": 1, "labels": {"zone": "nowhere"}}, "nowhere"),
+        ("POST stores/limit", {"rate": 1, "type": 1}, "type"),
+        ("POST regions/scatter", {"regions_id": ["2"]}, "regions_id"),
+        ("POST regions/scatter", {"regions_id": [2], "start_key": "61"}, "either"),
+        ("POST schedulers", {"name": "balance-leader-scheduler", "store_id": 1}, "store_id"),
+        ("POST schedulers", {"name": EVICT, "store_id": 99, "ranges": ["a", "b"]}, "ranges"),
+        ("POST operators", {"name": "scatter-region", "region_id": 2, "store_id": 1}, "store_id"),
+        ("POST operators", {"name": "split-region", "region_id": 99, "policy": "scan", "keys": ["61"]}, "usekey"),
+        ("POST operators", {"name": "transfer-region", "to_store_ids": [1], "peer_roles": ["learner"]}, "peer_roles"),
+        ("POST members", {"url": "", "learner": "true"}, "learner"),
+        ("POST /pd/api/v2/keyspaces", {"name": "a", "id": 7}, "id"),
+    ],
+)
+def test_a_refusal_names_what_would_be_dropped_and_changes_nothing(pd, line, body, named):
+    before = ok(pd, "GET config"), ok(pd, "GET config/rules")
+    status, text = request(pd, line, body)
+    assert status == 400 and named in text, text
+    assert (ok(pd, "GET config"), ok(pd, "GET config/rules")) == before
+
+
+def test_what_stock_tools_send_is_accepted(pd):
+    saved = {**RULE, "version": 1, "create_timestamp": 1, "location_labels": None, "delete_by_id_prefix": False}
+    ok(pd, "POST config/rules/batch", [{**saved, "action": "add"}, {**saved, "action": "del"}])
+    ok(pd, "POST schedulers", {"name": "balance-leader-scheduler", "store_id": 0})
+    ok(pd, "GET /pd/api/v2/keyspaces/DEFAULT?force_refresh_group_id=true")
+    for section in "schedule", "replicate", "replication-mode":
+        ok(pd, f"POST config/{section}", ok(pd, f"GET config/{section}"))
+    for line in "GET debug/pprof/profile?seconds=1", "POST /pd/api/v2/affinity-groups":
+        assert request(pd, line, {"a": 1})[0] == 404
+    ok(pd, "POST config/replication-mode", {"set": {"leader-schedule-limit": 36}})
+    assert ok(pd, "GET config/schedule")["leader-schedule-limit"] == 36
+
+
+def test_the_status_port_checks_its_parameters(stores):
+    address = stores[0]["status_address"]
+    for line in "GET /status?shard=1", "GET /consistency?region=2&safe_point=now", "POST /config?persist=1":
+        assert request(address, line, {})[0] == 400, line
+    assert ok(address, "GET /config?full=true") == ok(address, "GET /config")
+    assert request(address, "GET /debug/pprof/profile?seconds=1")[0] == 404
+
+
+def test_labels_select_the_stores_of_a_limit(pd, stores):
+    east, west = (str(store["id"]) for store in stores)
+    ok(pd, f"POST store/{west}/label", {"zone": "west"})
+    ok(pd, "POST stores/limit", {"rate": 20, "labels": {"engine": "tikv"}})
+    ok(pd, "POST stores/limit", {"rate": 90, "labels": {"zone": "west"}})
+    assert ok(pd, "GET stores/limit?type=add-peer") == {east: {"add-peer": 20}, west: {"add-peer": 90}}
+
+
+def test_filters_select(pd, stores):
+    def region_stats(engine):
+        return ok(pd, f"GET stats/region?use_hot&start_key=&end_key=&engine={engine}")
+
+    def count(store, kind):
+        return ok(pd, f"GET regions/store/{store}?type={kind}")["count"]
+
+    def has_record():
+        region = ok(pd, "GET regions")["regions"][0]
+        request(pd, "POST operators", {"name": "add-peer", "region_id": region["id"], "store_id": stores[1]["id"]})
+        return ok(pd, "GET operators/records?from=1")
+
+    wait_for("a finished operator", has_record)
+    assert ok(pd, f"GET operators/records?from={int(time.time()) + 3600}") == []
+    stats = region_stats("tikv")
+    assert stats["store_engine"] == dict.fromkeys(stats["store_write_bytes"], "tikv") != {}
+    assert region_stats("tiflash")["store_peer_count"] == {}
+    for store in stats["store_engine"]:
+        wait_for("two voters", lambda at=store: count(at, "leader") + count(at, "follower") == count(at, "all"))
+
+
+def test_a_batch_size_and_an_eviction_are_set_together(pd, stores):
+    ok(pd, f"POST scheduler-config/{EVICT}/config", {"name": EVICT, "store_id": stores[1]["id"], "batch": 7})
+    config = ok(pd, f"GET scheduler-config/{EVICT}/list")
+    assert (config["batch"], list(config["store-id-ranges"])) == (7, [str(stores[1]["id"])])
+    ok(pd, f"DELETE schedulers/{EVICT}")
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ('"label-constraints": []', 'unknown field "label-constraints"'),
+        ('"count": "3"', 'expected an unsigned integer in "count"'),
+        ('"role": "boss"', "unknown variant `boss`"),
+        ('"id": "s"', '"id" is repeated'),
+    ],
+)
+def test_an_error_in_a_rule_file_has_its_line(pd, tmp_path, text, message):
+    file = tmp_path / "rules.json"
+    file.write_text('{"group_id": "g",\n"rules": [{"id": "r",\n' + text + ',\n"index": 1}]}')
+    error = Ctl(pd).error("rule", "set", str(file))
+    assert message in error and "line 3" in error and str(file) in error, error
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_rules_are_read_after_a_byte_order_mark_and_listed_with_their_state(pd, tmp_path, encoding):
+    ctl, file = Ctl(pd), tmp_path / "rules.json"
+    for start, state in ("", "cancelled"), ("6100000000000000f8", "partly cancelled"):
+        bundle = {"group_id": "g", "group_index": 1, "group_override": True, "rules": [{**RULE, "start_key": start}]}
+        file.write_text("\ufeff" + json.dumps(bundle), encoding=encoding)
+        ctl("rule", "set", str(file))
+        _, default, own = ctl("rule").splitlines()
+        assert default.endswith("  " + state) and own.split()[-3:] == ["group", "in", "force"]
+    assert "no rule g/other" in ctl.error("rule", "delete", "g", "other")
+    ctl("rule", "delete", "g")
+    assert "no rule group g" in ctl.error("rule", "delete", "g")
+
+
+def test_a_misspelt_bound_in_a_saved_survey_is_named(pd, stores, tmp_path):
+    survey, file = json.dumps([ok(stores[0]["status_address"], "GET /survey")]), tmp_path / "survey.json"
+    file.write_text(survey.replace("timestamp_ms", "timestamp"), encoding="utf-8-sig")
+    assert 'unknown field "timestamp"' in Ctl(pd).error("recover-pd", "--load", str(file))
+
+
+def test_force_false_does_not_force(pd, stores):
+    status, text = request(pd, f"DELETE store/{stores[1]['id']}?force=false")
+    assert status == 400 and "can not remove store" in text
+
+
+def test_two_members_start_and_keep_a_priority_across_a_restart(tmp_path):
+    members = dict(zip("ab", free_addresses(2)))
+    initial = ",".join(f"{name}=http://{address}" for name, address in members.items())
+
+    def start(stack):
+        for name, address in members.items():
+            flags = f"--name={name}", f"--addr={address}", f"--data-dir={tmp_path / name}"
+            Server(stack, tmp_path / "log", "pd", *flags, f"--initial-cluster={initial}").ready()
+            if name == "a":
+                assert [request(address, f"GET /pd/{path}")[0] for path in ("ping", "api/v2/ready")] == [200, 500]
+        wait_for("readiness", lambda: request(members["a"], "GET /pd/api/v2/ready")[0] == 200)
+
+    with ExitStack() as stack:
+        start(stack)
+        wait_for("a change", lambda: Ctl(members["a"]).run("member", "leader_priority", "b", "-3").returncode == 0)
+    with ExitStack() as stack:
+        start(stack)
+        assert [member["leader_priority"] for member in ok(members["a"], "GET members")["members"]] == [0, -3]
