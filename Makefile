@@ -101,7 +101,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim soak bitflips faults tiup-test fuzz tidb-suite tidb-workloads backup-test changes-test authorization-test dist-test audit
+.PHONY: sim soak bitflips faults tiup-test fuzz tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -133,6 +133,10 @@ fuzz:
 ## TiDB's own integration tests. They take over an hour: `TIDB_FLAGS="--part 1/4 --clusters 2"` runs a quarter. Needs Go.
 tidb-suite:
 	scripts/tidb.sh suite $(TIDB_FLAGS)
+
+## TiDB's Go tests for a real TiKV cluster. The first run compiles TiDB with failpoints. Needs Go and network namespaces.
+tidb-realtikv:
+	scripts/tidb.sh realtikv $(TIDB_FLAGS)
 
 ## sysbench and TPC-C under splits, merges and kills; index creation, imports and the feature checks. Needs Go and sysbench.
 tidb-workloads:

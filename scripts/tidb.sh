@@ -5,6 +5,7 @@
 #   start         a cluster with TiDB, until Ctrl-C
 #   test          the subset that CI runs
 #   suite         TiDB's tests/integrationtest
+#   realtikv      TiDB's tests/realtikvtest
 #   differential  pushed expressions and executors against TiDB's own evaluation
 #   workloads     sysbench, TPC-C, index creation, imports and features
 #   backup        backup and restore, with br and with Basalt's commands
@@ -26,6 +27,7 @@ tpc_sum=h1:su+ZPXu4X3jf8GZOkP/iH0HBfyWmBqhhmL+TGyn1fl4=
 seaweedfs_version=4.18
 
 export BASALT_TIDB=$BASALT_CACHE/tidb-$version
+export BASALT_REALTIKV=$BASALT_CACHE/realtikv-$version
 export BASALT_GO_TPC=$BASALT_CACHE/go-tpc-$tpc_version/go-tpc
 BASALT_TICDC=$BASALT_CACHE/ticdc-$(awk '$2 == "github.com/pingcap/tiflow" { print $3 }' tests/ticdc/go.mod)/cdc
 export BASALT_TICDC
@@ -47,6 +49,23 @@ build_tidb() {
     -ldflags "-s -w -X $module/pkg/parser/mysql.TiDBReleaseVersion=$release" -o "$1/" tool
 }
 
+# The tests need failpoints, which failpoint-ctl writes into a copy of the source. TiDB's packages are compiled without
+# optimization, to save time, and their dependencies as in build_tidb, so that Go's cache has them.
+build_realtikv() (
+  packages=("$module"/tests/realtikvtest/{addindextest{,1,3,4},{brie,flashback,pessimistic,pipelineddml,pushdown,session,statistics,txn}test})
+  export GOGC=600 GOFLAGS="-mod=mod -buildvcs=false"
+  mkdir -p "$1/build"
+  cp -r --no-preserve=mode "$BASALT_TIDB_SOURCE" "$1/build/tidb"
+  cp tests/tidb/go.mod "$1/build"
+  sort -u tests/tidb/go.sum "$BASALT_TIDB_SOURCE/go.sum" >"$1/build/go.sum"
+  cd "$1/build"
+  go mod edit -replace "$module=./tidb"
+  go run -gcflags=all=-dwarf=false github.com/pingcap/failpoint/failpoint-ctl enable tidb/{pkg,br/pkg,tests/realtikvtest}
+  go test -c -vet=off -tags intest -gcflags=all=-dwarf=false -gcflags="$module/...=-dwarf=false -N -l" \
+    -gcflags="$module/pkg/parser/...=-dwarf=false" -ldflags "-s -w" -o "$1/" "${packages[@]}"
+  rm -rf "$1/build"
+)
+
 # Stores choose features by the version. TiCDC needs packages that the tag `codes` removes.
 build_ticdc() {
   GOGC=600 go -C tests/ticdc build -gcflags=all=-dwarf=false \
@@ -64,9 +83,9 @@ run() {
 
 command=${1:-}
 case $command in
-  build | start | test | suite | differential | workloads | backup | authorization | bench | sysbench) shift ;;
+  build | start | test | suite | realtikv | differential | workloads | backup | authorization | bench | sysbench) shift ;;
   *)
-    echo "usage: scripts/tidb.sh build|start|test|suite|differential|workloads|backup|authorization|bench|sysbench [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh build|start|test|suite|realtikv|differential|workloads|backup|authorization|bench|sysbench [OPTION...]" >&2
     exit 2
     ;;
 esac
@@ -76,13 +95,13 @@ if ! use_go; then
   exit 0
 fi
 
-build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb
+[ "$command" = realtikv ] || build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb
 python=$(python_environment tests/tidb/requirements.txt)/bin/python
 [ -n "${BASALT_BIN:-}" ] || build_basalt
 export BASALT_BIN=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt} BASALT_TARGET_DIR
 
 case $command in
-  suite | test)
+  suite | realtikv | test)
     go -C tests/tidb mod download "$module"
     BASALT_TIDB_SOURCE=$(go -C tests/tidb list -m -f '{{.Dir}}' "$module")
     export BASALT_TIDB_SOURCE
@@ -91,6 +110,10 @@ case $command in
     build_once "$BASALT_GO_TPC" "go-tpc $tpc_version" with_go_module "github.com/pingcap/go-tpc@$tpc_version" "$tpc_sum" build_tpc
     ;;
 esac
+
+if [ "$command" = realtikv ]; then
+  build_once "$BASALT_REALTIKV/txntest.test" "TiDB's Go tests" build_realtikv
+fi
 
 if [[ " $* " == *" ticdc_tpcc "* || " $* " == *" ticdc "* ]]; then
   build_once "$BASALT_TICDC" "TiCDC $release" build_ticdc

@@ -32,6 +32,8 @@ class Layout:
     node_memory: str = "2GiB"
     node_config: Path | None = None
     unistore: bool = False
+    pd_port: int = 0
+    """The port of the first PD member; 0 picks a free one."""
     starts_tidb: bool = True
     tidb_port: int = 0
     tidb_config: Path | None = None
@@ -61,6 +63,8 @@ class Cluster:
         self.layout = layout
         self.directory = directory
         self.pd_ports = [] if layout.unistore else [free_port() for _ in range(layout.pds)]
+        if layout.pd_port:
+            self.pd_ports[0] = layout.pd_port
         self.status_ports = [] if layout.unistore else [free_port() for _ in range(layout.nodes)]
         self.pd_addresses = ",".join(f"{HOST}:{port}" for port in self.pd_ports)
         self.port = layout.tidb_port or free_port()

@@ -1,0 +1,1 @@
+"""Runs the Go tests that TiDB has for a real TiKV cluster."""
