@@ -14,7 +14,7 @@ use shard::status::{CatchUp, LEADER_SILENCE, check_catch_up};
 use crate::coordinator::{Coordinator, Readiness};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The node stops waiting if the number of peers that have not caught up reaches no new low for this long.
+/// The node stops waiting if no further peer catches up for this long.
 const STALL_LIMIT: Duration = Duration::from_secs(300);
 /// The share of the peers that may be blocked.
 const BLOCKED_PERCENT_MAX: usize = 1;
@@ -25,13 +25,13 @@ pub(crate) fn track(coordinator: Rc<Coordinator>, host: Rc<CoreHost>, is_alone: 
     coordinator.readiness.set(judge(CatchUp { lagging, ..CatchUp::default() }, Duration::ZERO, Duration::ZERO));
     async move {
         let started = executor::now();
-        let (mut fewest, mut progress_at) = (usize::MAX, started);
+        let (mut most_done, mut progress_at) = (0, started);
         while coordinator.readiness.get() != Readiness::Ready {
             executor::sleep(CHECK_INTERVAL).await;
             let Some(peers) = check_node(&coordinator, &host).await else { return };
             let (now, behind) = (executor::now(), peers.lagging + peers.blocked);
-            if behind < fewest {
-                (fewest, progress_at) = (behind, now);
+            if peers.done > most_done {
+                (most_done, progress_at) = (peers.done, now);
             }
             let readiness = judge(peers, now.since(started), now.since(progress_at));
             if coordinator.readiness.replace(readiness).is_busy() != readiness.is_busy() {

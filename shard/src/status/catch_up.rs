@@ -29,6 +29,7 @@ pub struct CatchUp {
     pub blocked: usize,
 }
 
+#[derive(PartialEq)]
 enum Progress {
     Done,
     Queued,
@@ -38,29 +39,43 @@ enum Progress {
 
 /// Checks the peers of `shard` that have not caught up yet, and counts all. Wakes no peer.
 pub async fn check_catch_up(shard: &Shard) -> CatchUp {
-    let mut counts = CatchUp::default();
+    let (mut counts, mut following) = (CatchUp::default(), Vec::new());
     for slice in shard.region_ids().chunks(PEERS_PER_SLICE) {
-        for progress in join_all(slice.iter().map(|region| check(shard, *region))).await {
-            match progress {
+        for region in slice {
+            match progress_of(shard, *region) {
                 Progress::Done => counts.done += 1,
-                Progress::Queued | Progress::Following => counts.lagging += 1,
+                Progress::Queued => counts.lagging += 1,
+                Progress::Following => following.push(*region),
                 Progress::Blocked => counts.blocked += 1,
             }
+        }
+        executor::yield_now().await;
+    }
+    for slice in following.chunks(PEERS_PER_SLICE) {
+        for is_done in join_all(slice.iter().map(|region| confirm(shard, *region))).await {
+            *(if is_done { &mut counts.done } else { &mut counts.lagging }) += 1;
         }
         executor::yield_now().await;
     }
     counts
 }
 
-async fn check(shard: &Shard, region: RegionId) -> Progress {
-    // A peer that is gone may have migrated, so it needs another check.
-    let mut progress = shard.peers.find(region).map_or(Progress::Queued, |peer| known_progress(&peer));
-    if matches!(progress, Progress::Following) && read_index(shard, region).await.is_ok() {
-        progress = Progress::Done;
-    }
-    if let (Progress::Done, Ok(peer)) = (&progress, shard.peers.find(region)) {
+/// Asks the leader, unless the peer has fallen asleep meanwhile. Returns whether the peer has caught up.
+async fn confirm(shard: &Shard, region: RegionId) -> bool {
+    if progress_of(shard, region) == Progress::Following
+        && read_index(shard, region).await.is_ok()
+        && let Ok(peer) = shard.peers.find(region)
+    {
         peer.role.has_caught_up.set(true);
     }
+    progress_of(shard, region) == Progress::Done
+}
+
+fn progress_of(shard: &Shard, region: RegionId) -> Progress {
+    // A peer that is gone may have migrated, so it needs another check.
+    let Ok(peer) = shard.peers.find(region) else { return Progress::Queued };
+    let progress = known_progress(&peer);
+    peer.role.has_caught_up.set(progress == Progress::Done);
     progress
 }
 
