@@ -84,11 +84,15 @@ async fn find_lock(client: &Client, keys: KeyRange, start_ts: u64, primary: &Byt
             if page.error.is_some() {
                 return Err(Failure::Transient("a lock is being written".into()));
             }
-            let mut holders = page.locks.iter().flat_map(holder_infos);
-            let found = holders.find(|lock| lock.lock_version == start_ts && lock.primary_lock == primary);
-            match page.locks.last() {
-                Some(last) if found.is_none() => scan.start_key = [&last.key[..], &[0]].concat().into(),
-                _ => return Ok(found.cloned()),
+            let holders = || page.locks.iter().flat_map(holder_infos);
+            let found = holders().find(|lock| lock.lock_version == start_ts && lock.primary_lock == primary);
+            // The limit may have cut the holders of a shared lock short.
+            let is_full = holders().count() >= scan.limit as usize;
+            match page.locks.last().filter(|_| found.is_none()) {
+                Some(_) if is_full && page.locks.len() == 1 => scan.limit *= 2,
+                Some(last) if is_full => scan.start_key = last.key.clone(),
+                Some(last) => scan.start_key = [&last.key[..], &[0]].concat().into(),
+                None => return Ok(found.cloned()),
             }
         }
     };

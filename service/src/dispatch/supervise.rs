@@ -168,10 +168,10 @@ impl Call<'_> {
             if !readable.is_empty() && !self.resolve_as_node(readable).await? {
                 return Ok(refusal::response(self.tag, self.caller.refuse(&self.name(), Denial::RunningTransaction))?);
             }
-            match found.last().filter(|_| count >= LOCKS_PER_SCAN) {
+            match found.last().filter(|_| count >= scan.limit) {
                 // The limit may have cut the holders of a shared lock short.
                 Some(last) if found.len() > 1 => scan.start_key = last.key.clone(),
-                Some(last) => scan.start_key = successor(&last.key),
+                Some(_) => scan.limit *= 2,
                 // A successful response has no fields set.
                 None => return Ok(Bytes::new()),
             }

@@ -231,13 +231,22 @@ fn a_log_backup_keeps_apart_transactions_with_the_same_start_timestamp() {
 
 #[test]
 fn a_resolve_without_keys_reaches_a_shared_lock_at_the_end_of_a_page() {
-    run(async || {
+    roll_back_last_holder(2);
+}
+
+#[test]
+fn a_resolve_without_keys_reaches_all_holders_of_a_lock_that_fills_a_page() {
+    roll_back_last_holder(1025);
+}
+
+fn roll_back_last_holder(holders: u64) {
+    run(async move || {
         let store = Store::start();
         let (context, start) = (store.context.clone(), store.old_timestamp().await);
         // With them, the first holder of the shared lock is the last entry of a page.
         let keys = (0..1023).map(|number| format!("a{number:04}").into()).collect();
         store.prewrite_part(keys, "a0000", start, LONG_TTL).await;
-        for start_version in [start + 1, start + 2] {
+        for start_version in start + 1..=start + holders {
             let lock =
                 kv::Mutation { op: kv::Op::SharedPessimisticLock.into(), key: "az".into(), ..Default::default() };
             let request = kv::PessimisticLockRequest {
@@ -252,14 +261,15 @@ fn a_resolve_without_keys_reaches_a_shared_lock_at_the_end_of_a_page() {
             let response = store.client("ann").kv_pessimistic_lock(cx(), &request).await.expect("a response");
             assert_eq!((response.region_error, response.errors), (None, Vec::new()));
         }
-        let (start_version, for_update_ts) = (start + 2, u64::MAX);
+        let (start_version, for_update_ts) = (start + holders, u64::MAX);
         let rollback =
             kv::PessimisticRollbackRequest { context: context.clone(), start_version, for_update_ts, keys: Vec::new() };
         store.client("ann").kv_pessimistic_rollback(cx(), &rollback).await.expect("a response");
         let scan =
             kv::ScanLockRequest { context, max_version: start_version, start_key: "az".into(), ..Default::default() };
         let left = store.client("root").kv_scan_lock(cx(), &scan).await.expect("a response").locks;
-        assert_eq!(Vec::from_iter(left[0].shared_lock_infos.iter().map(|lock| lock.lock_version)), [start + 1]);
+        let left = Vec::from_iter(left[0].shared_lock_infos.iter().map(|lock| lock.lock_version));
+        assert_eq!(left, Vec::from_iter(start + 1..start + holders));
     });
 }
 
