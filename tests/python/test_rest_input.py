@@ -202,3 +202,9 @@ def test_two_members_start_and_keep_a_priority_across_a_restart(tmp_path):
     with ExitStack() as stack:
         start(stack)
         assert [member["leader_priority"] for member in ok(members["a"], "GET members")["members"]] == [0, -3]
+
+
+def test_the_default_schedulers_of_the_stock_pd_are_accepted(pd):
+    kinds = ["balance-region", "balance-leader", "hot-region", "evict-slow-store"]
+    ok(pd, "POST config/schedule", {"schedulers-v2": [{"type": kind, "args": None} for kind in kinds]})
+    assert "balance-leader-scheduler" in ok(pd, "GET schedulers")

@@ -94,6 +94,8 @@ fn check_scheduler(entry: &Value) -> Result<(), Failure> {
     let is_supported = match entry["type"].as_str() {
         Some("evict-leader") => args.all(|store| store.parse::<u64>().is_ok()),
         Some("balance-leader" | "balance-region" | "hot-region" | "balance-core") => args.all(str::is_empty),
+        // One of the stock PD's defaults. Leaders always leave a slow store.
+        Some("evict-slow-store") => args.next().is_none(),
         _ => false,
     };
     if entry["disable"] == true || is_supported && entry["args-payload"].as_str().is_none_or(str::is_empty) {
