@@ -95,13 +95,14 @@ test_tarball() {
 }
 
 test_oldest_glibc() {
-  local glibc=/usr/local/glibc
+  local glibc=/usr/local/glibc loader
   install_tarball
   cp -r "$work/glibc" "$glibc"
+  loader=$(echo "$glibc"/ld-linux*)
   mv /usr/local/bin/basalt "$glibc"
-  printf '#!/bin/sh\nexec %s --library-path %s %s "$@"\n' "$glibc"/ld-linux* "$glibc" "$glibc/basalt" >/usr/local/bin/basalt
+  printf '#!/bin/sh\nexec %s --library-path %s %s "$@"\n' "$loader" "$glibc" "$glibc/basalt" >/usr/local/bin/basalt
   chmod +x /usr/local/bin/basalt
-  ! "$glibc"/ld-linux* --library-path "$glibc" --list "$glibc/basalt" | grep -F '=>' | grep -vF "=> $glibc/" ||
+  ! "$loader" --library-path "$glibc" --list "$glibc/basalt" | grep -F '=>' | grep -vF "=> $glibc/" ||
     fail "the binary loads a library of this machine"
   run_units /etc/systemd/system
 }
