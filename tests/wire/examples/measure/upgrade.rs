@@ -1,4 +1,5 @@
 //! A rolling upgrade of three PD members and three nodes from another build, under the load of a stock client.
+//! A first attempt turns back before the last node.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -15,6 +16,12 @@ use crate::sites::time_until;
 
 const PAUSE: Duration = Duration::from_secs(2);
 const PROBES: usize = 12;
+
+/// The processes that a step restarts.
+enum Part {
+    Pd,
+    Nodes(usize),
+}
 
 /// Points the link that all processes start through at a build.
 fn install(link: &Path, build: &Path) {
@@ -64,7 +71,6 @@ pub(crate) fn run(old: &Path) {
             is_split() || cluster.add_operator(&split) && is_split()
         });
     }
-    install(&link, &binary());
     block_on(async {
         let bank = txn::client(&cluster.pd).await;
         txn::open_bank(&bank).await;
@@ -78,18 +84,32 @@ pub(crate) fn run(old: &Path) {
         };
         let upgrade = async {
             report("before".into()).await;
-            let leader = block_in_place(|| pd.leader());
-            for member in [(leader + 1) % 3, (leader + 2) % 3, leader] {
-                block_in_place(|| {
-                    pd.running[member].take().expect("the member runs").stop();
-                    pd.start_initial_member(member);
-                    pd.wait_for_healthy_voters(member, 3);
-                });
-                report(format!("PD member {member}")).await;
-            }
-            for node in 0..3 {
-                block_in_place(|| restart_without_leaders(&mut cluster, node));
-                report(format!("node {node}")).await;
+            let new = binary();
+            for (name, build, part) in [
+                ("upgrade", new.as_path(), Part::Pd),
+                ("upgrade", &new, Part::Nodes(2)),
+                ("rollback", old, Part::Nodes(2)),
+                ("rollback", old, Part::Pd),
+                ("upgrade", &new, Part::Pd),
+                ("upgrade", &new, Part::Nodes(3)),
+            ] {
+                install(&link, build);
+                if let Part::Nodes(count) = part {
+                    for node in 0..count {
+                        block_in_place(|| restart_without_leaders(&mut cluster, node));
+                        report(format!("{name} of node {node}")).await;
+                    }
+                    continue;
+                }
+                let leader = block_in_place(|| pd.leader());
+                for member in [(leader + 1) % 3, (leader + 2) % 3, leader] {
+                    block_in_place(|| {
+                        pd.running[member].take().expect("the member runs").stop();
+                        pd.start_initial_member(member);
+                        pd.wait_for_healthy_voters(member, 3);
+                    });
+                    report(format!("{name} of PD member {member}")).await;
+                }
             }
         };
         let stats =
