@@ -27,6 +27,7 @@ struct SourceState {
     disks: BTreeMap<ShardId, SimEngineDisk>,
     open: BTreeMap<ShardId, SimEngine>,
     opens: u64,
+    ticks: u64,
     seed: u64,
     faults: SimEngineFaults,
     ttl: Option<TtlFilter>,
@@ -110,6 +111,11 @@ impl SimEngineSource {
         self.with(|state| state.open.values().cloned().map(Engine::Sim).collect())
     }
 
+    /// Returns how often the node's cores have ticked.
+    pub(super) fn ticks(&self) -> u64 {
+        self.with(|state| state.ticks)
+    }
+
     /// Returns the number of clones of this source, including `self`.
     pub(super) fn strong_count(&self) -> usize {
         Arc::strong_count(&self.state)
@@ -142,6 +148,7 @@ impl EngineSource for SimEngineSource {
     }
 
     fn tick(&self, unix_seconds: u64) {
+        self.with(|state| state.ticks += 1);
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);
     }
 

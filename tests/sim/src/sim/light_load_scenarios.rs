@@ -12,6 +12,7 @@ use super::{Focus, Plan};
 use crate::client::{CallResult, Client};
 
 const REQUESTS: u64 = 30;
+const WRITE_PAUSE: Duration = Duration::from_millis(437);
 
 impl Cluster {
     /// Returns three nodes whose links, disks and thread pools take a microsecond.
@@ -35,8 +36,21 @@ impl Cluster {
     fn put_occasionally(&self, client: &Rc<Client>) {
         for _ in 0..REQUESTS {
             self.must_put(client, "first", RECOVERY_LIMIT);
-            self.run_for(Duration::from_millis(437));
+            self.run_for(WRITE_PAUSE);
         }
+    }
+
+    /// Waits for a moment at which no core ticks: one period after the middle of a window without a tick.
+    fn wait_between_ticks(&self) {
+        const WINDOW: Duration = Duration::from_millis(4);
+        let ticks = || self.nodes.iter().map(|node| node.engines.ticks()).sum::<u64>();
+        let is_quiet = |_| {
+            let before = ticks();
+            self.sim.run_for(WINDOW);
+            ticks() == before
+        };
+        assert!((0..100).any(is_quiet), "seed {}: every window has a tick", self.seed);
+        self.sim.run_for(self.nodes[0].config.shard.tick - WINDOW / 2);
     }
 
     /// A hibernating region gets single writes, and then single reads with distant followers.
@@ -46,7 +60,13 @@ impl Cluster {
     pub fn use_hibernating_region(mut self, cores: usize) {
         self.nodes.iter_mut().for_each(|node| node.config.cores = cores);
         let client = self.start_hibernating();
-        let cost = self.rise(["raft_sent_total", "awake_peers"], || self.put_occasionally(&client));
+        let cost = self.rise(["raft_sent_total", "awake_peers"], || {
+            for _ in 0..REQUESTS {
+                self.wait_between_ticks();
+                self.must_put(&client, "first", RECOVERY_LIMIT);
+                self.run_for(WRITE_PAUSE);
+            }
+        });
         assert_eq!(cost, [8 * REQUESTS, 0], "seed {}", self.seed);
         self.set_wide_area_links();
         self.run_for(SETTLE);
@@ -72,7 +92,7 @@ impl Cluster {
         self.assert_hibernates();
         for _ in 0..40 {
             self.must_put(&client, "first", RECOVERY_LIMIT);
-            self.run_for(Duration::from_millis(437));
+            self.run_for(WRITE_PAUSE);
         }
         assert_eq!(self.shard_metric("divergence_total"), 1, "seed {}", self.seed);
     }
