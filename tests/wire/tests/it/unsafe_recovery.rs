@@ -87,7 +87,8 @@ pub(crate) fn lose_two_of_three_nodes(cluster: &mut Cluster) {
     assert_refused(cluster.send("POST", PATH, &json!({ "stores": ids })), "is up and connected");
     assert_refused(cluster.send("POST", PATH, &json!({ "stores": [987_654] })), "doesn't exist");
     assert_refused(cluster.send("POST", PATH, &json!({ "stores": [] })), "no store specified");
-    assert_refused(cluster.send("POST", PATH, &json!({ "stores": "1" })), "Store ids are invalid");
+    assert_refused(cluster.send("POST", PATH, &json!({ "stores": ["1"] })), "Store ids are invalid");
+    assert_refused(cluster.send("POST", PATH, &json!({ "stores": "1" })), "invalid");
     assert_refused(remove_failed_stores(cluster, &[&stores, "--dry-run"]), "is up and connected");
 
     cluster.kill(1);
