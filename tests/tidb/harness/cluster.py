@@ -31,6 +31,7 @@ class Layout:
     cores: int = 1
     node_memory: str = "2GiB"
     node_config: Path | None = None
+    node_environment: Mapping[str, str] = field(default_factory=dict)
     unistore: bool = False
     pd_port: int = 0
     """The port of the first PD member; 0 picks a free one."""
@@ -90,7 +91,7 @@ class Cluster:
         # PD places no replica on a store with under a fifth of its capacity free, as is common on a shared disk.
         capacity = shutil.disk_usage(self.directory).free
         limits = {"BASALT_MEMORY_USAGE_LIMIT": layout.node_memory, "BASALT_RAFTSTORE__CAPACITY": f"{capacity}B"}
-        return Process(name, self.directory, command, limits)
+        return Process(name, self.directory, command, {**limits, **layout.node_environment})
 
     def _tidb(self) -> Process:
         layout = self.layout

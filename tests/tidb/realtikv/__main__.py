@@ -84,9 +84,9 @@ def main() -> None:
     isolate()
     queue = deque(test for test in tests if not options.resume or verdict(test, options.results) == "FAIL")
     while queue:
-        package, is_reusable = queue[0].package, True
-        with running(layout) as cluster:
-            while is_reusable and queue and queue[0].package == package:
+        first, is_reusable = queue[0], True
+        with running(replace(layout, node_environment=first.node_environment)) as cluster:
+            while is_reusable and queue and queue[0].shares_cluster_with(first):
                 is_reusable = run_test(cluster, queue.popleft(), options)
 
     verdicts = {test.name: verdict(test, options.results) for test in tests}

@@ -10,8 +10,15 @@ from pathlib import Path
 # Tests that name an outside address. scripts/tidb.sh does not build the packages that need Google Cloud Storage.
 LEFT_OUT = ("brietest/TestShowBackupQueryRedact",)
 
+# Settings that a test would otherwise change with SET CONFIG, and that a node reads only at its start.
+NODE_ENVIRONMENTS = {"pessimistictest/TestIssueBatchResolveLocks": {"BASALT_PESSIMISTIC_TXN__IN_MEMORY": "false"}}
+
 # Tests that may fail, each with the reason.
-EXCEPTIONS: dict[str, str] = {}
+EXCEPTIONS = {
+    "brietest/TestOperator": "it prepares a backup by volume snapshots, which Basalt refuses",
+    "sessiontest/TestPagingActRowsAndProcessKeys": "TiDB omits the statistics of the small tasks that it adds to"
+    " another request (tidb_store_batch_size), which the test's random splits sometimes cause; all rows are returned",
+}
 
 
 def programs() -> Path:
@@ -26,6 +33,13 @@ class Test:
     @property
     def name(self) -> str:
         return f"{self.package}/{self.function}"
+
+    @property
+    def node_environment(self) -> dict[str, str]:
+        return NODE_ENVIRONMENTS.get(self.name, {})
+
+    def shares_cluster_with(self, other: Test) -> bool:
+        return (self.package, self.node_environment) == (other.package, other.node_environment)
 
     def command(self, seconds: float) -> list[object]:
         # Without -with-real-tikv, some packages use a built-in store, or pass without doing anything.

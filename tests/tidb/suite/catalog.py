@@ -13,6 +13,7 @@ QUICK = ("collation_agg_func_enabled", "expression/enum_set", "globalindex/aggre
 EXCEPTIONS = {
     "executor/analyze": "one note assumes that TiDB's statistics loader, which runs every 3 s, has not yet seen a new"
     " table; it also differs on unistore once the loader has",
+    "executor/issues": "one query takes 20 of 24 rows that have the same sort key, and expects unistore's choice",
     "planner/core/cbo": "its plans depend on the execution times that the stores report",
     "planner/core/integration": "one plan lacks statistics if ANALYZE of two new tables deadlocks with TiDB's own"
     " transaction that creates their statistics: the lock expires after 3 s, and by then the loader has passed the"

@@ -34,7 +34,8 @@ class Format:
     def table(self, result: Result) -> str:
         rows = [tuple(self.columns.get(index, cell) for index, cell in enumerate(row)) for row in result.rows]
         if self.is_sorted:
-            rows.sort(key=lambda row: [cell or b"" for cell in row])
+            # NULL sorts as an empty text. The second key keeps the order of arrival from deciding between them.
+            rows.sort(key=lambda row: ([cell or b"" for cell in row], [cell is not None for cell in row]))
         return "".join(f"{line}\n" for line in [decode(b"\t".join(result.columns)), *map(self._row, rows)])
 
     def error(self, error: SqlError) -> str:
