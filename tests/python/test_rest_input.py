@@ -91,6 +91,8 @@ def test_what_stock_tools_send_is_accepted(pd):
     ok(pd, "POST config/rules/batch", [{**saved, "action": "add"}, {**saved, "action": "del"}])
     ok(pd, "POST schedulers", {"name": "balance-leader-scheduler", "store_id": 0})
     ok(pd, "GET /pd/api/v2/keyspaces/DEFAULT?force_refresh_group_id=true")
+    ok(pd, "POST regions/accelerate-schedule?limit=1", {"start_key": "", "end_key": ""})
+    ok(pd, "POST regions/accelerate-schedule/batch?limit=256", [{"start_key": "61", "end_key": "62"}])
     for section in "schedule", "replicate", "replication-mode":
         ok(pd, f"POST config/{section}", ok(pd, f"GET config/{section}"))
     for line in "GET debug/pprof/profile?seconds=1", "POST /pd/api/v2/affinity-groups":

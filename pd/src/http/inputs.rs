@@ -170,9 +170,9 @@ fn post(path: &[&str], body: &[u8]) -> Option<Input> {
             Input::body(Extended(RANGE, &[("regions_id", List(&Unsigned)), ("group", Text), ("retry_limit", Unsigned)]))
         }
         ["regions", "accelerate-schedule", ..] if body.trim_ascii().starts_with(b"[") => {
-            Input::body(List(&Object(RANGE)))
+            Input { query: &[("limit", Param::Unsigned)], body: List(&Object(RANGE)) }
         }
-        ["regions", "accelerate-schedule", ..] => fields(RANGE),
+        ["regions", "accelerate-schedule", ..] => Input { query: &[("limit", Param::Unsigned)], body: Object(RANGE) },
         ["operators"] => Input::body(operator(body)),
         ["checker" | "schedulers", _] => fields(&[("delay", Any)]),
         ["schedulers"] => fields(SCHEDULER),

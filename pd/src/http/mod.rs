@@ -159,7 +159,7 @@ async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&
         ("POST", ["regions", "split"]) => regions::split(leader_state, request).await,
         ("POST", ["regions", "scatter"]) => regions::scatter(leader_state, request).await,
         ("POST", ["regions", "accelerate-schedule"] | ["regions", "accelerate-schedule", "batch"]) => {
-            rules::accelerate(leader_state, request)
+            rules::accelerate(leader_state, request, query).await
         }
         (_, ["admin", rest @ ..]) => admin::change(leader_state, request, rest).await,
         ("DELETE", ["gc", "safepoint", service]) => delete_service_safe_point(leader_state, service).await,

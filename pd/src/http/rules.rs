@@ -6,6 +6,7 @@ use super::{Failure, Reply, json_body, ok};
 use crate::leader::LeaderState;
 use crate::leader::scheduling::placement_rules::{ChangeRulesError, change_rules, read_rules};
 use crate::leader::scheduling::refresh_stores;
+use crate::slices::Slice;
 use bytes::Bytes;
 use net::HttpRequest;
 use pd_core::region_tree::Region;
@@ -206,13 +207,28 @@ fn worst_of_batch(leader_state: &LeaderState, start: &[u8], end: &[u8]) -> (Plac
 }
 
 /// `POST /regions/accelerate-schedule[/batch]` with one or a list of `{"start_key": hex, "end_key": hex}`.
-pub(super) fn accelerate(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
+/// A `limit` above 0 selects the first regions of each range.
+pub(super) async fn accelerate(leader_state: &LeaderState, request: &HttpRequest, query: &Query) -> Reply {
     let body: Value = json_body(request)?;
     let range = |range: &Value| {
         let key = |name: &str| unhex(range[name].as_str()?.as_bytes());
         key("start_key").zip(key("end_key")).ok_or_else(Failure::not_hex)
     };
     let ranges = body.as_array().map_or(std::slice::from_ref(&body), Vec::as_slice);
-    leader_state.scheduler_mut().accelerate(ranges.iter().map(range).collect::<Result<_, _>>()?);
+    let mut ranges: Vec<(Bytes, Bytes)> = ranges.iter().map(range).collect::<Result<_, _>>()?;
+    if let Some(limit) = query.unsigned("limit").filter(|limit| *limit > 0) {
+        let (tree, mut slice) = (leader_state.regions.tree().clone(), Slice::start());
+        for (start, end) in &mut ranges {
+            let mut last = None;
+            for region in tree.scan(start, end).take(limit as usize) {
+                last = Some(region.meta.end_key.clone());
+                slice.step().await;
+            }
+            if let Some(last) = last {
+                *end = last;
+            }
+        }
+    }
+    leader_state.scheduler_mut().accelerate(ranges);
     ok(json!("Accelerate regions scheduling in a given range"))
 }
