@@ -34,6 +34,7 @@ mod error;
 mod gc;
 mod ident;
 mod lock_resolver;
+mod lock_search;
 mod log_backup;
 mod log_repair;
 mod node;

@@ -6,29 +6,30 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Client, Error, Extent, Failure, KeyRange, LockPolicy, Region, Timeouts};
-use mvcc::txn::holder_infos;
+use client::{Client, Extent, KeyRange, LockPolicy, Timeouts};
 use pd_client::PdClient;
 use proto::kvrpcpb::{self as kv, ApiVersion, LockInfo};
 use proto::rpc::LocalFuture;
 use shard::{ApiMode, CoreHost};
 
 use crate::Node;
+use crate::lock_search::{Positions, Search};
 
 /// The user's client retries, and has a deadline of its own.
 const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(3), retry: Duration::from_secs(3) };
-const LOCKS_PER_SCAN: u32 = 1024;
 
 /// One core's resolver. It connects at its first use.
 pub(crate) struct Resolver {
     node: Arc<Node>,
     cluster_id: u64,
     client: RefCell<Option<Rc<Client>>>,
+    positions: Positions,
 }
 
 impl Resolver {
     pub(crate) fn new(node: &Arc<Node>, host: &CoreHost) -> Rc<Resolver> {
-        Rc::new(Resolver { node: node.clone(), cluster_id: host.node.cluster.0, client: RefCell::default() })
+        let (client, positions) = Default::default();
+        Rc::new(Resolver { node: node.clone(), cluster_id: host.node.cluster.0, client, positions })
     }
 
     async fn client(&self) -> Result<Rc<Client>, String> {
@@ -62,45 +63,9 @@ impl service::LockResolver for Resolver {
     ) -> LocalFuture<Result<Option<LockInfo>, String>> {
         Box::pin(async move {
             let client = self.client().await?;
-            for kv::KeyRange { start_key: start, end_key: end } in ranges {
-                let found = Box::pin(find_lock(&client, KeyRange { start, end }, start_ts, &primary)).await;
-                if let Some(lock) = found.map_err(|error| error.to_string())? {
-                    return Ok(Some(lock));
-                }
-            }
-            Ok(None)
+            let ranges = ranges.into_iter().map(|range| KeyRange { start: range.start_key, end: range.end_key });
+            let search = Search { ranges: ranges.collect(), start_ts, primary };
+            Box::pin(search.resume(&client, &self.positions)).await.map_err(|error| error.to_string())
         })
     }
-}
-
-/// Returns the first lock in `keys` of the transaction `start_ts` that names `primary`.
-async fn find_lock(client: &Client, keys: KeyRange, start_ts: u64, primary: &Bytes) -> Result<Option<LockInfo>, Error> {
-    let search = async |region: &Region, _: &KeyRange| {
-        let (start_key, end_key) = (keys.start.clone(), keys.end.clone());
-        let mut scan =
-            kv::ScanLockRequest { max_version: start_ts, start_key, end_key, limit: LOCKS_PER_SCAN, context: None };
-        loop {
-            let page = client.send(region, primary, scan.clone()).await?;
-            if page.error.is_some() {
-                return Err(Failure::Transient("a lock is being written".into()));
-            }
-            let holders = || page.locks.iter().flat_map(holder_infos);
-            let found = holders().find(|lock| lock.lock_version == start_ts && lock.primary_lock == primary);
-            // The limit may have cut the holders of a shared lock short.
-            let is_full = holders().count() >= scan.limit as usize;
-            match page.locks.last().filter(|_| found.is_none()) {
-                Some(_) if is_full && page.locks.len() == 1 => scan.limit *= 2,
-                Some(last) if is_full => scan.start_key = last.key.clone(),
-                Some(last) => scan.start_key = [&last.key[..], &[0]].concat().into(),
-                None => return Ok(found.cloned()),
-            }
-        }
-    };
-    let mut regions = client.walk("find a lock", keys.encode());
-    while let Some(found) = regions.next(&search).await? {
-        if found.is_some() {
-            return Ok(found);
-        }
-    }
-    Ok(None)
 }

@@ -103,6 +103,29 @@ impl Store {
         self.client("reader").kv_check_txn_status(cx(), &request).await.expect("a response")
     }
 
+    async fn lock(&self, op: kv::Op, keys: &[&'static str], primary: &'static str, start_version: u64, lock_ttl: u64) {
+        let lock = |key| kv::Mutation { op: op.into(), key, ..Default::default() };
+        let request = kv::PessimisticLockRequest {
+            context: self.context.clone(),
+            mutations: bytes_of(keys).into_iter().map(lock).collect(),
+            primary_lock: primary.into(),
+            start_version,
+            for_update_ts: start_version,
+            lock_ttl,
+            ..Default::default()
+        };
+        let response = self.client("root").kv_pessimistic_lock(cx(), &request).await.expect("a response");
+        assert_eq!((response.region_error, response.errors), (None, Vec::new()));
+    }
+
+    fn lock_scans(&self) -> u64 {
+        let Site { authority, cluster, .. } = &self.site;
+        let page = authority.page(&cluster.nodes[0].status, &authority.sign("root", false), "/metrics");
+        let counts = page.lines().filter(|line| line.starts_with("tikv_grpc_msg_duration_seconds_count"));
+        let scans = counts.filter(|line| line.contains("kv_scan_lock"));
+        scans.map(|line| basalt_wire::http::metric(line, "tikv_grpc_msg_duration_seconds_count")).sum()
+    }
+
     async fn get_at(&self, user: &str, key: &'static str, version: u64) -> kv::GetResponse {
         let request = kv::GetRequest { context: self.context.clone(), key: key.into(), version, ..Default::default() };
         self.client(user).kv_get(cx(), &request).await.expect("a response")
@@ -192,6 +215,59 @@ fn a_missing_primary_outside_the_grant_blocks_a_reader_only_until_its_lock_expir
 }
 
 #[test]
+fn a_retry_continues_the_search_for_a_readable_lock() {
+    run(async || {
+        let store = Store::start();
+        store.site.administer(&["auth role grant reads read --prefix c", "auth role grant reads read --prefix e"]);
+        let start = store.old_timestamp().await;
+        let scans_of_check = async || {
+            let before = store.lock_scans();
+            assert!(store.check_status("b1", start).await.error.is_some_and(|error| error.txn_not_found.is_some()));
+            store.lock_scans() - before
+        };
+        // Each check removes one of these, which leaves the transaction undecided.
+        store.lock(kv::Op::PessimisticLock, &["e1", "e2"], "b1", start, 3000).await;
+        assert_eq!([scans_of_check().await, scans_of_check().await], [3, 1]);
+
+        // The next search finds a lock that this one has passed.
+        store.prewrite_part(bytes_of(&["a1"]), "b1", start, 3000).await;
+        assert_eq!(scans_of_check().await, 1);
+        assert_eq!(store.check_status("b1", start).await.error, None);
+        assert_eq!(store.states(["a1"]).await, ["absent"]);
+    });
+}
+
+#[test]
+fn a_live_lock_does_not_hide_an_expired_one_from_the_search() {
+    run(async || {
+        let store = Store::start();
+        let start = store.old_timestamp().await;
+        store.prewrite_part(bytes_of(&["a1"]), "b1", start, LONG_TTL).await;
+        store.prewrite_part(bytes_of(&["a2"]), "b1", start, 3000).await;
+        assert_eq!(store.check_status("b1", start).await.error, None);
+        assert_eq!(store.states(["a2"]).await, ["absent"]);
+    });
+}
+
+#[test]
+fn the_search_reaches_a_holder_of_a_shared_lock_beyond_a_page() {
+    run(async || {
+        let store = Store::start();
+        let (context, start) = (store.context.clone(), store.old_timestamp().await);
+        let keys = (0..1023).map(|number| format!("a{number:04}").into()).collect();
+        store.prewrite_part(keys, "a0000", start, LONG_TTL).await;
+        for holder in [start + 1, start + 2] {
+            store.lock(kv::Op::SharedPessimisticLock, &["az"], "b1", holder, 3000).await;
+        }
+        store.check_status("b1", start + 2).await;
+        let scan =
+            kv::ScanLockRequest { context, max_version: start + 2, start_key: "az".into(), ..Default::default() };
+        let left = store.client("root").kv_scan_lock(cx(), &scan).await.expect("a response").locks;
+        assert_eq!(Vec::from_iter(left[0].shared_lock_infos.iter().map(|lock| lock.lock_version)), [start + 1]);
+    });
+}
+
+#[test]
 fn under_api_v1_a_primary_may_look_like_a_key_of_a_keyspace() {
     run(async || {
         let store = Store::start();
@@ -247,19 +323,7 @@ fn roll_back_last_holder(holders: u64) {
         let keys = (0..1023).map(|number| format!("a{number:04}").into()).collect();
         store.prewrite_part(keys, "a0000", start, LONG_TTL).await;
         for start_version in start + 1..=start + holders {
-            let lock =
-                kv::Mutation { op: kv::Op::SharedPessimisticLock.into(), key: "az".into(), ..Default::default() };
-            let request = kv::PessimisticLockRequest {
-                context: context.clone(),
-                mutations: vec![lock],
-                primary_lock: "ap".into(),
-                start_version,
-                for_update_ts: start_version,
-                lock_ttl: LONG_TTL,
-                ..Default::default()
-            };
-            let response = store.client("ann").kv_pessimistic_lock(cx(), &request).await.expect("a response");
-            assert_eq!((response.region_error, response.errors), (None, Vec::new()));
+            store.lock(kv::Op::SharedPessimisticLock, &["az"], "ap", start_version, LONG_TTL).await;
         }
         let (start_version, for_update_ts) = (start + holders, u64::MAX);
         let rollback =
@@ -282,17 +346,7 @@ fn a_resolve_without_keys_stays_inside_the_grant() {
         assert_eq!(store.states(["a1", "a2", "b1"]).await, ["committed", "committed", "locked"]);
 
         let (context, start_version) = (store.context.clone(), store.site.timestamp().await);
-        let lock = |key| kv::Mutation { op: kv::Op::PessimisticLock.into(), key, ..Default::default() };
-        let request = kv::PessimisticLockRequest {
-            context: context.clone(),
-            mutations: bytes_of(&["a3", "b3"]).into_iter().map(lock).collect(),
-            primary_lock: "b3".into(),
-            start_version,
-            for_update_ts: start_version,
-            lock_ttl: LONG_TTL,
-            ..Default::default()
-        };
-        store.client("root").kv_pessimistic_lock(cx(), &request).await.expect("a response");
+        store.lock(kv::Op::PessimisticLock, &["a3", "b3"], "b3", start_version, LONG_TTL).await;
         let rollback = kv::PessimisticRollbackRequest {
             context: context.clone(),
             start_version,
