@@ -30,12 +30,14 @@ fn install(link: &Path, build: &Path) {
 }
 
 /// Restarts a node as the manual describes it.
-fn restart_without_leaders(cluster: &mut Cluster, node: usize) {
+fn restart_without_leaders(cluster: &mut Cluster, members: &[String], node: usize) {
     let store = cluster.nodes[node].store_id;
     cluster.ctl(&["scheduler", "add", "evict-leader-scheduler", &store.to_string()]);
     time_until("the leaders to move", || cluster.regions().iter().all(|region| region["leader"]["store_id"] != store));
     cluster.stop(node);
+    let member = std::mem::replace(&mut cluster.pd, members.join(","));
     cluster.launch(node);
+    cluster.pd = member;
     cluster.wait_for_replicas(3);
     cluster.ctl(&["scheduler", "remove", &format!("evict-leader-scheduler-{store}")]);
 }
@@ -74,7 +76,8 @@ pub(crate) fn run(old: &Path) {
     block_on(async {
         let bank = txn::client(&cluster.pd).await;
         txn::open_bank(&bank).await;
-        let keys = (0..PROBES).map(|number| format!("probe-{number:02}x").into_bytes());
+        // Raw keys are compared with the encoded boundaries, and must stay out of the bank's regions.
+        let keys = (0..PROBES).map(|number| base::codec::memcomparable(format!("probe-{number:02}x").as_bytes()));
         let mut probes = Probes::start(&cluster.pd, keys).await;
         probes.start_reader().await;
         let report = async |what: String| {
@@ -96,7 +99,7 @@ pub(crate) fn run(old: &Path) {
                 install(&link, build);
                 if let Part::Nodes(count) = part {
                     for node in 0..count {
-                        block_in_place(|| restart_without_leaders(&mut cluster, node));
+                        block_in_place(|| restart_without_leaders(&mut cluster, &addresses, node));
                         report(format!("{name} of node {node}")).await;
                     }
                     continue;
