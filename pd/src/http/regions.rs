@@ -63,7 +63,11 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
             }
             ["check", name] => {
                 let (_, check) = CHECKS.into_iter().find(|(known, _)| known == name).ok_or_else(Failure::not_found)?;
-                lists.select(region_tree.iter(), |region| check(&leader_state.scheduler(), region)).await?
+                let is_listed = |region: &Region| {
+                    let scheduler = leader_state.scheduler();
+                    check(&scheduler, region, scheduler.rules().wanted(region))
+                };
+                lists.select(region_tree.iter(), is_listed).await?
             }
             ["count"] => return ok(json!({ "count": region_tree.len(), "regions": null })),
             ["range-holes"] => return holes(&region_tree).await,

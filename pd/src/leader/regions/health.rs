@@ -112,9 +112,10 @@ fn count_batch(
     let (scheduler, region_tree) = (leader_state.scheduler(), leader_state.regions.tree());
     let (now_s, mut last) = (executor::unix_time().seconds(), None);
     for region in region_tree.after_id(cursor).take(BATCH) {
-        health.add(region, scheduler.rules().wanted(region), connected, now_s);
+        let wanted = scheduler.rules().wanted(region);
+        health.add(region, wanted, connected, now_s);
         for (count, (_, check)) in health.by_check.iter_mut().zip(CHECKS) {
-            *count += u64::from(check(&scheduler, region));
+            *count += u64::from(check(&scheduler, region, wanted));
         }
         last = Some(region.meta.id);
     }

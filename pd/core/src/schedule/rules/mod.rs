@@ -101,7 +101,8 @@ impl PlacementRules {
     }
 
     fn span_at(&self, key: &[u8]) -> usize {
-        self.spans.partition_point(|span| *span.start <= *key) - 1
+        // The first span needs no comparison, and is often the only one.
+        self.spans[1..].partition_point(|span| *span.start <= *key)
     }
 
     /// Returns the rules in force at the start of a region, in order.
