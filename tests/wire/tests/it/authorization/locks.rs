@@ -17,6 +17,8 @@ const LONG_TTL: u64 = 600_000;
 struct Store {
     site: Site,
     context: Option<kv::Context>,
+    /// One connection, because each core has its own searches.
+    reader: TikvClient<net::Channel>,
 }
 
 impl Store {
@@ -29,7 +31,7 @@ impl Store {
             "auth user add ann writes",
             "auth user add reader reads",
         ]);
-        Store { context: site.context(), site }
+        Store { context: site.context(), reader: TikvClient::new(site.node("reader")), site }
     }
 
     fn client(&self, user: &str) -> TikvClient<net::Channel> {
@@ -100,7 +102,7 @@ impl Store {
             force_sync_commit: true,
             ..Default::default()
         };
-        self.client("reader").kv_check_txn_status(cx(), &request).await.expect("a response")
+        self.reader.kv_check_txn_status(cx(), &request).await.expect("a response")
     }
 
     async fn lock(&self, op: kv::Op, keys: &[&'static str], primary: &'static str, start_version: u64, lock_ttl: u64) {
