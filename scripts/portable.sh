@@ -38,6 +38,7 @@ END
 # check_portable BINARY: fails if the binary needs anything besides the oldest supported glibc.
 check_portable() {
   local newest others
+  readelf --file-header "$1" >/dev/null || return
   newest=$({ echo "$oldest_glibc" && readelf --version-info "$1" | grep -oP 'Name: GLIBC_\K\S+'; } | sort -V | tail -n 1)
   others=$(readelf --dynamic "$1" | awk '/NEEDED|RPATH|RUNPATH/ && $NF !~ /^\[(lib(c|m|dl|rt|pthread|util)\.so|ld-linux)/ { print $NF }')
   [[ $newest == "$oldest_glibc" && -z $others ]] && return
