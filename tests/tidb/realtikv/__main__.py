@@ -16,7 +16,7 @@ from harness import cli
 from harness.cluster import Cluster, running
 from harness.process import STOP_SECONDS, Failure, Process
 
-from .catalog import EXCEPTIONS, Test, all_tests
+from .catalog import Test, all_tests, explain
 from .isolation import PD_PORT, isolate
 
 
@@ -91,11 +91,13 @@ def main() -> None:
 
     verdicts = {test.name: verdict(test, options.results) for test in tests}
     failed = [name for name, outcome in verdicts.items() if outcome == "FAIL"]
-    for name in failed:
-        print(f"{name}: {EXCEPTIONS.get(name, 'UNEXPLAINED')}; see {options.results / name}")
+    logs = {name: (options.results / name / "test.log").read_text(errors="replace") for name in failed}
+    reasons = {name: explain(name, log) for name, log in logs.items()}
+    for name, reason in reasons.items():
+        print(f"{name}: {reason or 'UNEXPLAINED'}; see {options.results / name}")
     counts = Counter(verdicts.values())
     print(f"realtikv: {counts['PASS']} tests pass, {counts['FAIL']} fail, and {counts['SKIP']} skip themselves")
-    if unexplained := [name for name in failed if name not in EXCEPTIONS]:
+    if unexplained := [name for name in failed if not reasons[name]]:
         raise Failure(f"{len(unexplained)} tests fail without an explanation")
 
 

@@ -13,12 +13,26 @@ LEFT_OUT = ("brietest/TestShowBackupQueryRedact",)
 # Settings that a test would otherwise change with SET CONFIG, and that a node reads only at its start.
 NODE_ENVIRONMENTS = {"pessimistictest/TestIssueBatchResolveLocks": {"BASALT_PESSIMISTIC_TXN__IN_MEMORY": "false"}}
 
-# Tests that may fail, each with the reason.
+# Tests that may fail, each with a text that its log then has, and the reason.
 EXCEPTIONS = {
-    "brietest/TestOperator": "it prepares a backup by volume snapshots, which Basalt refuses",
-    "sessiontest/TestPagingActRowsAndProcessKeys": "TiDB omits the statistics of the small tasks that it adds to"
-    " another request (tidb_store_batch_size), which the test's random splits sometimes cause; all rows are returned",
+    "brietest/TestOperator": (
+        "method PrepareSnapshotBackup of service backup.Backup is not implemented",
+        "it prepares a backup by volume snapshots, which Basalt refuses",
+    ),
+    "sessiontest/TestPagingActRowsAndProcessKeys": (
+        "sessiontest/paging_test.go:78\n",
+        "TiDB omits the statistics of the small tasks that it adds to another request (tidb_store_batch_size), which"
+        " the test's random splits sometimes cause; all rows are returned",
+    ),
 }
+
+
+def explain(name: str, log: str) -> str | None:
+    """The known reason for the failure in a test's log."""
+    if name not in EXCEPTIONS:
+        return None
+    symptom, reason = EXCEPTIONS[name]
+    return reason if symptom in log else None
 
 
 def programs() -> Path:

@@ -13,7 +13,7 @@ from pathlib import Path
 from harness import cli
 from harness.process import Failure
 
-from .catalog import EXCEPTIONS, QUICK, Test, all_tests, root
+from .catalog import QUICK, Test, all_tests, explain, root
 from .records import Records
 from .worker import Worker
 
@@ -62,14 +62,15 @@ def summarize(tests: list[Test], records: Records) -> list[str]:
     """Prints the totals, and returns the tests that failed without an explanation."""
     done = [records.latest[test.name] for test in tests if test.name in records.latest]
     failed = [record.name for record in done if record.problem]
-    for name in failed:
-        print(f"{name}: {EXCEPTIONS.get(name, 'UNEXPLAINED')}; see {records.diff_path(name)}")
+    reasons = {name: explain(name, records.diff_path(name).read_text()) for name in failed}
+    for name, reason in reasons.items():
+        print(f"{name}: {reason or 'UNEXPLAINED'}; see {records.diff_path(name)}")
     print(
         f"suite: {len(done) - len(failed)} of {len(done)} tests match, and {len(tests) - len(done)} have not run;"
         f" {sum(record.statements for record in done)} statements sent,"
         f" {sum(record.left_out for record in done)} left out for naming outside addresses"
     )
-    return [name for name in failed if name not in EXCEPTIONS]
+    return [name for name in failed if not reasons[name]]
 
 
 def main() -> None:

@@ -3,22 +3,44 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass
 from pathlib import Path
 
 # Files with little DDL, for CI.
 QUICK = ("collation_agg_func_enabled", "expression/enum_set", "globalindex/aggregate", "globalindex/mem_index_lookup")
 
-# Tests whose output may differ from the recorded one, each with the reason.
+DIFFERS = "the output differs"
+PLAN_ROW = r".*\t(root|cop\[tikv\])\t.*"
+
+# Tests whose output may differ from the recorded one, each with a pattern of those lines and the reason.
 EXCEPTIONS = {
-    "executor/analyze": "one note assumes that TiDB's statistics loader, which runs every 3 s, has not yet seen a new"
-    " table; it also differs on unistore once the loader has",
-    "executor/issues": "one query takes 20 of 24 rows that have the same sort key, and expects unistore's choice",
-    "planner/core/cbo": "its plans depend on the execution times that the stores report",
-    "planner/core/integration": "one plan lacks statistics if ANALYZE of two new tables deadlocks with TiDB's own"
-    " transaction that creates their statistics: the lock expires after 3 s, and by then the loader has passed the"
-    " first table's version",
+    "executor/analyze": (
+        r"Note\t1105\tAnalyze use auto adjusted sample rate .*",
+        "one note assumes that TiDB's statistics loader, which runs every 3 s, has not yet seen a new table; it also"
+        " differs on unistore once the loader has",
+    ),
+    "executor/issues": (
+        r"[acs]\t[4-8]",
+        "one query takes 20 of 24 rows that have the same sort key, and expects unistore's choice",
+    ),
+    "planner/core/cbo": (PLAN_ROW, "its plans depend on the execution times that the stores report"),
+    "planner/core/integration": (
+        PLAN_ROW,
+        "one plan lacks statistics if ANALYZE of two new tables deadlocks with TiDB's own transaction that creates"
+        " their statistics: the lock expires after 3 s, and by then the loader has passed the first table's version",
+    ),
 }
+
+
+def explain(name: str, report: str) -> str | None:
+    """The known reason for all differences in `report`, which is a test's problem followed by its unified diff."""
+    problem, *diff = report.split("\n")
+    if name not in EXCEPTIONS or problem != DIFFERS:
+        return None
+    pattern, reason = EXCEPTIONS[name]
+    changed = [line[1:] for line in diff[2:] if line.startswith(("+", "-"))]
+    return reason if all(re.fullmatch(pattern, line) for line in changed) else None
 
 
 def root() -> Path:

@@ -13,7 +13,7 @@ from harness.cluster import Cluster, Layout, running
 from harness.process import Failure
 from harness.sql import Session
 
-from .catalog import Test
+from .catalog import DIFFERS, Test
 from .output import decode
 from .player import Player, transcript
 from .records import Record, Records
@@ -113,7 +113,7 @@ class Worker(threading.Thread):
             expected = decode(test.expected())
             actual = transcript(player.entries, expected)
             diff = "\n".join(difflib.unified_diff(expected.split("\n"), actual.split("\n"), lineterm=""))
-            problem = problem or ("the output differs" if diff else "")
+            problem = problem or (DIFFERS if diff else "")
             left_out = sum(entry.output is None for entry in player.entries)
             self._records.add(Record(test.name, problem, time.monotonic() - started, player.statements, left_out), diff)
         if problem:
