@@ -17,7 +17,8 @@ def runners(monkeypatch):
     ("name", "report", "is_explained"),
     [
         ("executor/issues", f"the output differs{TIES}", True),
-        ("executor/issues", f"the output differs{TIES}\n-1\t2", False),
+        ("executor/issues", f"the output differs{TIES}\n-1\t2\n+1\t3", False),
+        ("executor/issues", f"the output differs{TIES}\n-s\t7", False),
         ("executor/issues", f"the output differs{TIES}\n+Error 9005 (HY000): Region is unavailable", False),
         ("executor/issues", f"the file took more than 1200 s{TIES}", False),
         ("executor/insert", f"the output differs{TIES}", False),

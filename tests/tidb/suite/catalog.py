@@ -39,8 +39,11 @@ def explain(name: str, report: str) -> str | None:
     if name not in EXCEPTIONS or problem != DIFFERS:
         return None
     pattern, reason = EXCEPTIONS[name]
-    changed = [line[1:] for line in diff[2:] if line.startswith(("+", "-"))]
-    return reason if all(re.fullmatch(pattern, line) for line in changed) else None
+    removed, added = ([line[1:] for line in diff[2:] if line.startswith(sign)] for sign in "-+")
+    # Another plan may have another number of operators.
+    if pattern != PLAN_ROW and len(removed) != len(added):
+        return None
+    return reason if all(re.fullmatch(pattern, line) for line in removed + added) else None
 
 
 def root() -> Path:
