@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 TIES = "\n--- \n+++ \n@@ -1,2 +1,2 @@\n b\tcount(*)\n-a\t6\n+a\t7"
+PLAN = "\n--- \n+++ \n@@ -1 +1,2 @@\n-Point_Get\t1\troot\t\n+TableReader\t9\troot\t\n+TableFullScan\t9\tcop[tikv]\t"
 
 
 @pytest.fixture(autouse=True)
@@ -21,6 +22,8 @@ def runners(monkeypatch):
         ("executor/issues", f"the output differs{TIES}\n-s\t7", False),
         ("executor/issues", f"the output differs{TIES}\n+Error 9005 (HY000): Region is unavailable", False),
         ("executor/issues", f"the file took more than 1200 s{TIES}", False),
+        ("planner/core/integration", f"the output differs{PLAN}", True),
+        ("planner/core/integration", f"the output differs{PLAN}\n-1\t2", False),
         ("executor/insert", f"the output differs{TIES}", False),
     ],
 )
