@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# baseline.sh [COMMIT]: builds a commit, by default release 0.2.0, into the cache once, and prints the binary's path.
+# baseline.sh [COMMIT]: builds a commit, by default release 0.3.0, into the cache once, and prints the binary's path.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-commit=$(git rev-parse --short=8 "${1:-0f390f46}^{commit}")
+commit=$(git rev-parse --short=8 "${1:-76bcde4d}^{commit}")
 directory=$BASALT_CACHE/baseline-$commit
 exec 9>"$directory.lock"
 flock 9
