@@ -3,15 +3,22 @@
 //! The primary key decides a transaction: `CheckTxnStatus` returns its commit timestamp, or rolls it back if its lock
 //! has expired. If the primary of an async commit is still locked, its secondaries decide. The other locks then follow
 //! that decision. Every step is idempotent, and may race with the transaction itself and with other resolvers.
+//!
+//! A faulty client may name a primary whose own lock names another. That lock is resolved first, and then decides like a
+//! primary. In a cycle of such locks, one is treated as the primary.
 
 use std::collections::BTreeMap;
 
 use base::TimeStamp;
 use base::codec::memcomparable;
+use base::redact::Quoted;
 use proto::command::RegionCommand;
 use proto::kvrpcpb::{self as kv, LockInfo, Op};
 
 use crate::{Attempt, Client, Error, Failure};
+
+/// The longest chain of primaries that is followed.
+const PRIMARIES_MAX: usize = 16;
 
 /// What happens to a transaction that is still running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +45,8 @@ pub enum Extent {
 pub struct Resolution {
     /// Whether any locks were committed or rolled back.
     pub has_removed: bool,
+    /// Whether any locks stay, because their transactions are running.
+    pub has_running: bool,
     /// The start timestamps of the transactions whose locks the read may ignore.
     pub pushed: Vec<u64>,
 }
@@ -47,10 +56,15 @@ enum TxnStatus {
     Decided(u64),
     Pushed,
     Running,
+    /// The key that should be the primary has this lock, which names another.
+    Redirected(Box<LockInfo>),
 }
 
 impl Client {
     /// Resolves those of `locks` whose transactions have finished or expired. The caller then repeats its request.
+    ///
+    /// # Errors
+    /// A lock that a store refuses to resolve fails the call only after the other transactions are resolved.
     pub async fn resolve_locks(
         &self,
         locks: &[LockInfo],
@@ -62,23 +76,67 @@ impl Client {
         for lock in locks.iter().flat_map(holders) {
             groups.entry((lock.lock_version, is_pessimistic(lock), &lock.primary_lock)).or_default().push(lock);
         }
-        let mut resolution = Resolution::default();
+        let (mut resolution, mut refusal) = (Resolution::default(), None);
         for mut group in groups.into_values() {
             group.sort_by_key(|lock| &lock.key);
-            match self.retry("check a transaction", async || self.txn_status(group[0], policy).await).await? {
-                TxnStatus::Decided(commit_ts) => {
-                    while !group.is_empty() {
-                        let release = async || self.release(&group, commit_ts, policy, extent).await;
-                        let released = self.retry("resolve a lock", release).await?;
-                        group.drain(..released);
-                    }
-                    resolution.has_removed = true;
+            match Box::pin(self.resolve_group(&group, policy, extent)).await {
+                Ok(TxnStatus::Decided(_)) => resolution.has_removed = true,
+                Ok(status) => {
+                    resolution.has_running = true;
+                    resolution.pushed.extend(matches!(status, TxnStatus::Pushed).then_some(group[0].lock_version));
                 }
-                TxnStatus::Pushed => resolution.pushed.push(group[0].lock_version),
-                TxnStatus::Running => {}
+                Err(error @ Error::Refused { .. }) => refusal = refusal.or(Some(error)),
+                Err(error) => return Err(error),
             }
         }
-        Ok(resolution)
+        refusal.map_or(Ok(resolution), Err)
+    }
+
+    /// Commits a lock, or rolls it back if `commit_ts` is 0, whatever its primary says. That can tear its transaction.
+    pub async fn force_lock(&self, lock: &LockInfo, commit_ts: u64) -> Result<(), Error> {
+        self.release_all(&[lock], commit_ts, LockPolicy::Force, Extent::Keys).await
+    }
+
+    /// Resolves sorted locks of one transaction that name the same primary.
+    async fn resolve_group(&self, group: &[&LockInfo], policy: LockPolicy, extent: Extent) -> Result<TxnStatus, Error> {
+        const ACTION: &str = "check a transaction";
+        // Each of these locks is on the key that the one before names as its primary.
+        let mut chain: Vec<LockInfo> = Vec::new();
+        for _ in 0..2 * PRIMARIES_MAX {
+            let lock = chain.last().unwrap_or(group[0]);
+            let is_cycle = chain.iter().any(|earlier| earlier.key == lock.primary_lock);
+            match self.retry(ACTION, async || self.txn_status(lock, policy, !is_cycle).await).await? {
+                TxnStatus::Redirected(_) if is_cycle => break,
+                TxnStatus::Redirected(next) => chain.push(*next),
+                TxnStatus::Decided(commit_ts) => match chain.pop() {
+                    Some(lock) => self.release_all(&[&lock], commit_ts, policy, Extent::Keys).await?,
+                    None => {
+                        self.release_all(group, commit_ts, policy, extent).await?;
+                        return Ok(TxnStatus::Decided(commit_ts));
+                    }
+                },
+                // A push of another key does not bind the key that decides these locks.
+                _ if !chain.is_empty() => return Ok(TxnStatus::Running),
+                status => return Ok(status),
+            }
+        }
+        let cause = format!("the locks of transaction {} lead to no primary key", group[0].lock_version);
+        Err(Error::Refused { action: ACTION, cause })
+    }
+
+    async fn release_all(
+        &self,
+        mut locks: &[&LockInfo],
+        commit_ts: u64,
+        policy: LockPolicy,
+        extent: Extent,
+    ) -> Result<(), Error> {
+        while !locks.is_empty() {
+            let release = async || self.release(locks, commit_ts, policy, extent).await;
+            let released = self.retry("resolve a lock", release).await?;
+            locks = &locks[released..];
+        }
+        Ok(())
     }
 
     /// Commits or rolls back the sorted `locks` that are in the region of the first, and returns their number.
@@ -108,7 +166,7 @@ impl Client {
         Ok(locks.len())
     }
 
-    async fn txn_status(&self, lock: &LockInfo, policy: LockPolicy) -> Attempt<TxnStatus> {
+    async fn txn_status(&self, lock: &LockInfo, policy: LockPolicy, verify_is_primary: bool) -> Attempt<TxnStatus> {
         let now = if policy == LockPolicy::Force { TimeStamp::MAX } else { TimeStamp(self.pd.timestamps(1).await?) };
         let has_expired =
             |ttl| now.is_max() || TimeStamp(lock.lock_version).millis().saturating_add(ttl) < now.millis();
@@ -120,7 +178,7 @@ impl Client {
             // Until then, the primary's prewrite may still be on its way.
             rollback_if_not_exist: has_expired(lock.lock_ttl),
             resolving_pessimistic_lock: is_pessimistic(lock),
-            verify_is_primary: true,
+            verify_is_primary,
             ..Default::default()
         };
         let mut status = self.send_for(&lock.primary_lock, request.clone()).await?;
@@ -139,6 +197,9 @@ impl Client {
             // The transaction has chosen another primary since it took this lock, which is therefore stale.
             Some(error) if error.primary_mismatch.is_some() && is_pessimistic(lock) => {
                 return Ok(TxnStatus::Decided(0));
+            }
+            Some(kv::KeyError { primary_mismatch: Some(kv::PrimaryMismatch { lock_info: Some(next) }), .. }) => {
+                return Ok(TxnStatus::Redirected(next.into()));
             }
             error => check(error)?,
         }
@@ -183,7 +244,15 @@ fn is_pessimistic(lock: &LockInfo) -> bool {
 }
 
 fn check(error: Option<kv::KeyError>) -> Attempt<()> {
-    error.map_or(Ok(()), |error| Err(Failure::Unknown(describe_key_error(&error))))
+    let Some(error) = error else { return Ok(()) };
+    Err(match &error.commit_ts_expired {
+        Some(kv::CommitTsExpired { start_ts, attempted_commit_ts, key, min_commit_ts }) => Failure::Permanent(format!(
+            "transaction {start_ts} has committed at {attempted_commit_ts}, but key {} allows no commit below \
+             {min_commit_ts}",
+            Quoted(key)
+        )),
+        None => Failure::Unknown(describe_key_error(&error)),
+    })
 }
 
 /// Returns the store's message, if the error has one.
