@@ -17,7 +17,7 @@
 //! the snapshot contains.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, TryLockError};
 
 use base::keys;
 use bytes::Bytes;
@@ -37,12 +37,20 @@ const HORIZON_GAP: u64 = 1024;
 #[derive(Debug, Default)]
 pub struct GcContext {
     horizons: Horizons,
+    limits: RwLock<Limits>,
     pauses: AtomicU32,
     is_stopped: AtomicBool,
     dropped: AtomicU64,
     deferred: AtomicU64,
     has_keys: AtomicBool,
     keys: Mutex<Vec<Bytes>>,
+}
+
+#[derive(Debug, Default)]
+struct Limits {
+    cleared: Option<SafePoints>,
+    /// The safe points, lowered to `cleared`.
+    collectable: Option<Arc<SafePoints>>,
 }
 
 /// Compactions that start while this guard exists drop no records.
@@ -67,10 +75,31 @@ impl GcContext {
         next.cluster = next.cluster.max(current.as_ref().map_or(0, |current| current.cluster));
         let has_changed = current.as_deref() != Some(&next);
         *current = Some(Arc::new(next));
-        has_changed
+        drop(current);
+        self.update_limits(None) || has_changed
     }
 
-    /// Returns the safe points, or `None` until PD has reported them.
+    /// Keeps GC at or below the points up to which all locks are resolved. Returns whether that changes what it may
+    /// collect. Call it before the first safe point, which would otherwise apply without a limit.
+    pub fn set_cleared_points(&self, cleared: SafePoints) -> bool {
+        self.update_limits(Some(cleared))
+    }
+
+    fn update_limits(&self, cleared: Option<SafePoints>) -> bool {
+        let mut limits = self.limits.write().unwrap_or_else(PoisonError::into_inner);
+        limits.cleared = cleared.or(limits.cleared.take());
+        let next =
+            self.safe_points().map(|points| Arc::new(points.limited_to(limits.cleared.as_ref().unwrap_or(&points))));
+        std::mem::replace(&mut limits.collectable, next) != limits.collectable
+    }
+
+    /// Returns the points up to which this engine may collect now, or `None` until PD has reported the safe points.
+    pub fn collectable(&self) -> Option<Arc<SafePoints>> {
+        self.limits.read().unwrap_or_else(PoisonError::into_inner).collectable.clone()
+    }
+
+    /// Returns the safe points, or `None` until PD has reported them. Any version below them may be gone, because an
+    /// older release ignores the cleared points.
     pub fn safe_points(&self) -> Option<Arc<SafePoints>> {
         self.horizons.safe_points.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -132,7 +161,7 @@ impl GcContext {
     /// Creates the filter for a new compaction.
     pub fn filter(self: &Arc<GcContext>) -> WriteCompactionFilter {
         let is_paused = || self.pauses.load(Ordering::SeqCst) > 0;
-        let safe_points = self.safe_points().filter(|points| !is_paused() && points.highest() > 0);
+        let safe_points = self.collectable().filter(|points| !is_paused() && points.highest() > 0);
         WriteCompactionFilter {
             gc: self.clone(),
             safe_points,

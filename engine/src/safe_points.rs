@@ -70,6 +70,14 @@ impl SafePoints {
         bounds.windows(2).map(|pair| (pair[0].clone(), pair[1].clone())).collect()
     }
 
+    /// Returns the lower of the two safe points of every key.
+    pub(crate) fn limited_to(&self, limits: &SafePoints) -> SafePoints {
+        let of = |points: &SafePoints, id: &u32| points.keyspaces.get(id).copied().unwrap_or(points.cluster);
+        let ids = self.keyspaces.keys().chain(limits.keyspaces.keys());
+        let keyspaces = ids.map(|id| (*id, of(self, id).min(of(limits, id)))).collect();
+        SafePoints { cluster: self.cluster.min(limits.cluster), keyspaces }
+    }
+
     /// Returns the highest safe point of the cluster and all keyspaces.
     pub fn highest(&self) -> u64 {
         self.keyspaces.values().copied().fold(self.cluster, u64::max)

@@ -10,31 +10,39 @@ use proto::rpc::{CallContext, Code, Status};
 
 use crate::{PdClient, PdClientError};
 
-/// Prefixes under which TiDB has keys from its first start on.
-const TIDB_KEYS: [&str; 3] = ["/tidb/ddl/", "/tidb/server/info/", "/keyspaces/tidb/"];
+/// Prefixes under which a TiDB without a keyspace has keys from its first start on.
+const TIDB_KEYS: [&str; 2] = ["/tidb/ddl/", "/tidb/server/info/"];
+/// Clients in a keyspace put this and the keyspace's id before their keys.
+pub(crate) const KEYSPACE_ROOT: &str = "/keyspaces/tidb/";
 /// The key of the txn safe point. A keyspace with its own safe point has it under `/keyspaces/tidb/ID`.
 pub(crate) const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 /// Keys per range request.
-const PAGE: i64 = 100;
+const PAGE: i64 = 1000;
 
 impl PdClient {
-    /// Returns whether TiDB has ever used the cluster. The call is not retried.
+    /// Returns whether a TiDB without a keyspace has ever used the cluster. Only such a TiDB advances the cluster's safe
+    /// point. The call is not retried.
     pub async fn has_tidb(&self) -> Result<bool, PdClientError> {
-        for prefix in TIDB_KEYS {
-            let (mut from, end) = prefix_range(prefix);
-            loop {
-                let (key, range_end) = (from, end.clone());
-                let request = RangeRequest { key, range_end, limit: PAGE, keys_only: true, ..Default::default() };
-                let page = self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs;
-                // Safe point keys exist without TiDB too.
-                if page.iter().any(|found| !found.key.ends_with(SAVED_SAFE_POINT.as_bytes())) {
-                    return Ok(true);
-                }
-                let Some(last) = page.last() else { break };
-                from = [&last.key[..], &[0]].concat().into();
+        for (key, range_end) in TIDB_KEYS.map(prefix_range) {
+            let request = RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
+            if !self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.kvs.is_empty() {
+                return Ok(true);
             }
         }
         Ok(false)
+    }
+
+    /// Visits the keys with a prefix that ends in `/`, a page at a time.
+    pub(crate) async fn etcd_scan(&self, prefix: &str, mut visit: impl FnMut(KeyValue)) -> Result<(), PdClientError> {
+        let (key, range_end) = prefix_range(prefix);
+        let mut request = RangeRequest { key, range_end, limit: PAGE, ..Default::default() };
+        loop {
+            let page = self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?;
+            let next = page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
+            page.kvs.into_iter().for_each(&mut visit);
+            let Some(next) = next else { return Ok(()) };
+            request.key = next.into();
+        }
     }
 
     /// Publishes the txn safe point to clients. Basalt's PD does this itself; upstream PD leaves it to TiDB. The call

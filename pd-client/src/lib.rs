@@ -3,11 +3,13 @@
 //!
 //! A client is bound to one core. Every call is safe to retry: at worst, a lost response wastes an id.
 
+mod clearance;
 mod client;
 mod cores;
 mod differences;
 mod error;
 mod etcd;
+mod gc_keys;
 mod heartbeat;
 mod log_task;
 mod members;
@@ -18,9 +20,11 @@ mod tools;
 mod tso;
 mod watermarks;
 
+pub use clearance::{Clearance, GcPoints, Obstacle};
 pub use client::PdClient;
 pub use differences::{Difference, ReplicaHash};
 pub use error::PdClientError;
+pub use gc_keys::{GcKey, GcKeyKind};
 pub use heartbeat::PdEvent;
 pub use log_task::LogTask;
 pub use members::PdOptions;

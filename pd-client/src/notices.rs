@@ -39,7 +39,8 @@ impl Notice {
         Notice { kind: kind.into(), is_problem: false, message }
     }
 
-    pub(crate) fn problem(kind: &str, message: String) -> Notice {
+    /// Creates a notice that makes the cluster unhealthy.
+    pub fn problem(kind: &str, message: String) -> Notice {
         Notice { is_problem: true, ..Notice::warning(kind, message) }
     }
 

@@ -214,7 +214,7 @@ impl PdClient {
         Ok(call!(self, update_service_gc_safe_point, request).await?.min_safe_point)
     }
 
-    /// Allows GC up to `safe_point`. The caller must have resolved all transactions that started by then. `keyspace`
+    /// Allows GC up to `safe_point`. The caller must have resolved all transactions that started earlier. `keyspace`
     /// selects a keyspace with its own safe point; `None` is the rest of the cluster.
     pub async fn update_gc_safe_point(&self, keyspace: Option<u32>, safe_point: u64) -> Result<(), PdClientError> {
         if let Some(keyspace_id) = keyspace {

@@ -18,6 +18,9 @@ impl PdClient {
 
     /// Raises the client's watermarks. From then on it ignores PD members of earlier incarnations.
     pub fn raise_watermarks(&self, to: Watermarks) {
+        // A txn safe point in the future would otherwise outlast its repair.
+        let is_ahead = base::TimeStamp(to.txn_safe_point).millis() > to.timestamp_ms;
+        let to = Watermarks { txn_safe_point: if is_ahead { 0 } else { to.txn_safe_point }, ..to };
         self.0.members.watermarks.set(self.watermarks().join(to));
     }
 

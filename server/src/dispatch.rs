@@ -166,6 +166,9 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
                 }
             });
         }
+        ShardMessage::ClearedPoints(points) => {
+            host.shards().iter().for_each(|shard| gc::set_cleared_points(shard, points.clone()))
+        }
         ShardMessage::SafePoint(points) => {
             host.shards().iter().for_each(|shard| gc::raise_safe_point(shard, points.clone()))
         }

@@ -57,6 +57,7 @@ pub use coordinator::balance::{BalancePolicy, MigrationPlan, RegionLoad};
 pub use core_main::run_core;
 pub use encryption::{EncryptionReport, KeyReport, has_user_data};
 pub use error::{IdentError, NodeError};
+pub use gc::lock_scan::{ScanFailure, scan_locks};
 pub use ident::NodeIdent;
 pub use log_repair::check_node_logs;
 pub use node::{EngineSource, Node, NodeReady};

@@ -13,6 +13,7 @@ from client.process import stopped
 from client.protos import ImportStub, pdpb, sst
 from client.replicas import followers, settle
 
+CLEARED_POINT = "basalt_shard_gc_cleared_point"
 CONFIG = """
 basalt = {gc-poll-interval = "100ms", gc-life-time = "0s"}
 raftstore.pd-store-heartbeat-tick-interval = "1s"
@@ -37,7 +38,7 @@ def set_ratio(store, ratio):
 
 def raise_safe_point(cluster, ts):
     cluster.pd.UpdateGCSafePoint(pdpb.UpdateGCSafePointRequest(header=cluster.header, safe_point=ts))
-    wait_for("the safe point", lambda: all(node.metric("basalt_shard_gc_safe_point") == ts for node in cluster.stores))
+    wait_for("the safe point", lambda: all(node.metric(CLEARED_POINT) == ts for node in cluster.stores))
 
 
 def test_apply_selects_and_rewrites_versions(cluster, own_region, key, tmp_path):
@@ -78,8 +79,8 @@ def test_a_replica_that_may_lag_does_not_resume_gc(start, folder, tmp_path):
         assert not apply(cluster, tmp_path, [(b"row", 30, b"D\x1d")])
         # The comparison waits until every replica has applied the Delete.
         Ctl(cluster.pd_address)("consistency", "--all")
+        raise_safe_point(cluster, 50)
         with stopped(*(store.pid for store in cluster.stores if store is not follower)):
             set_ratio(follower, 1.1)
-            cluster.pd.UpdateGCSafePoint(pdpb.UpdateGCSafePointRequest(header=cluster.header, safe_point=50))
             wait_for("a refused sweep", lambda: "failed to collect garbage" in (folder / "gc-resume/log").read_text())
             assert follower.metric("basalt_shard_gc_deleted_total") == 0

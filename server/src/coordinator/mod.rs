@@ -18,7 +18,7 @@ pub(crate) mod region_reports;
 pub(crate) mod regions;
 pub(crate) mod stale_peer;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use base::{RegionId, ShardId};
@@ -54,6 +54,8 @@ pub(crate) struct Coordinator {
     pub(crate) detector: Detector,
     pub(crate) recovery: Recovery,
     pub(crate) log_task: LogTaskState,
+    /// What holds GC back, if this node leads the first region.
+    pub(crate) gc_notices: RefCell<Vec<pd_client::Notice>>,
     pub(crate) readiness: Cell<Readiness>,
     pub(crate) wake_store_heartbeat: executor::Notify,
     pub(crate) compare_metrics: CompareMetrics,
@@ -77,6 +79,7 @@ impl Coordinator {
             detector: Detector::new(config.pessimistic.wait_max),
             recovery: Recovery::default(),
             log_task: LogTaskState::default(),
+            gc_notices: RefCell::default(),
             readiness: Cell::new(Readiness::Ready),
             wake_store_heartbeat: executor::Notify::new(),
             compare_metrics: CompareMetrics::default(),

@@ -1,37 +1,43 @@
-//! Polls PD for the GC safe points and broadcasts them to all cores.
+//! Polls PD for the GC safe points and the cleared points, and broadcasts them to all cores.
 //!
-//! PD keeps the safe point below service safe points, GC barriers and the oldest transaction. Upstream PD supports the
-//! same requests. A failed request changes nothing.
+//! The client that moved a safe point may have resolved only its own locks. The first node that sees a safe point above
+//! its cleared point therefore resolves all locks below it. That node claims the work in the record, only to spare the
+//! others the same scan. A failed request changes nothing.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
-use base::CoreId;
+use base::{CoreId, Instant};
 use engine::SafePoints;
-use pd_client::{PdClient, PdClientError};
-use shard::{ApiMode, ShardMessage};
+use futures_util::FutureExt as _;
+use pd_client::{Clearance, GcPoints, PdClient, PdClientError};
+use shard::{ApiMode, CoreHost, InjectedBug, ShardMessage};
 
+use super::clearing::clear;
+use super::review::Review;
 use crate::Node;
 use crate::coordinator::Coordinator;
 
-/// Polls the safe points, and broadcasts them whenever they change.
+/// How often a resolver rewrites the record, and after what silence another node takes over.
+const CLAIM_RENEWAL: Duration = Duration::from_secs(2);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause between attempts at the same safe points doubles this often, because a scan wakes hibernating regions.
+const DOUBLINGS_MAX: u32 = 6;
+
+/// Follows the safe points until the node stops.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
-    let mut known: Option<SafePoints> = None;
+    let mut watcher =
+        Watcher { node: &node, host: &host, pd: &pd, newest_ts: 0, sent: None, seen: (0, executor::now()) };
+    let mut review = Review::default();
     loop {
-        match fetch(&pd, node.config.api).await {
-            // A recovered PD may have forgotten keyspaces. Without their own safe points, they would be collected up to
-            // the cluster's, which the engines never lower.
-            Ok(safe_points) if known.as_ref().is_some_and(|known| safe_points.cluster < known.cluster) => {}
-            Ok(safe_points) if known.as_ref() != Some(&safe_points) => {
-                known = Some(safe_points.clone());
-                tracing::info!(safe_point = safe_points.cluster, "updated the GC safe point");
-                for core in 0..host.node.mailboxes.len() {
-                    host.control(CoreId(core as u16), ShardMessage::SafePoint(safe_points.clone()));
-                }
-            }
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, "failed to fetch the GC safe point"),
+        let step = async {
+            let (safe_points, record) = Box::pin(watcher.poll()).await?;
+            Box::pin(review.update(&node, &coordinator, &pd, &safe_points, &record)).await
+        };
+        if let Err(error) = step.await {
+            tracing::debug!(%error, "failed to follow the GC safe point");
         }
         // Add jitter, so that nodes that started together do not poll and run GC at the same time.
         let percent = executor::with_rng(|rng| rng.range(80, 121));
@@ -39,10 +45,93 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     }
 }
 
-/// Fetches the safe point of the cluster and of each keyspace that has its own. A keyspace created between the two
-/// requests has only data above the cluster's safe point.
-async fn fetch(pd: &PdClient, api: ApiMode) -> Result<SafePoints, PdClientError> {
-    let cluster = pd.gc_safe_point().await?;
-    let keyspaces = if api == ApiMode::V2 { pd.keyspace_safe_points().await? } else { Vec::new() };
-    Ok(SafePoints { cluster, keyspaces: keyspaces.into_iter().collect() })
+struct Watcher<'a> {
+    node: &'a Node,
+    host: &'a Rc<CoreHost>,
+    pd: &'a PdClient,
+    /// A timestamp that PD has allocated.
+    newest_ts: u64,
+    /// The safe points and the cleared points that the cores have.
+    sent: Option<(GcPoints, GcPoints)>,
+    /// The record's revision, and when this node first saw it.
+    seen: (i64, Instant),
+}
+
+impl Watcher<'_> {
+    /// Returns PD's safe points and the record.
+    async fn poll(&mut self) -> Result<(GcPoints, Clearance), PdClientError> {
+        let config = &self.node.config;
+        let safe_points = self.pd.gc_safe_points(config.api == ApiMode::V2).await?;
+        let (mut record, revision) = self.pd.clearance().await?;
+        if revision != self.seen.0 {
+            self.seen = (revision, executor::now());
+        }
+        if safe_points.highest().max(record.cleared.highest()) > self.newest_ts {
+            self.newest_ts = self.pd.timestamps(1).await?;
+        }
+        // The stock PD accepts a safe point in the future.
+        let unless_ahead = |ts| if ts > self.newest_ts { 0 } else { ts };
+        let targets = safe_points.map(unless_ahead);
+        // API V1 with TTL has no transactions.
+        let ignores_locks = config.api == ApiMode::V1Ttl || config.shard.is_injected(InjectedBug::GcTrustsClient);
+        record.cleared = if ignores_locks { targets.clone() } else { record.cleared.map(unless_ahead) };
+        self.broadcast(&safe_points, &record.cleared);
+
+        let pending = record.pending(&targets);
+        if pending.highest() > 0 && self.claim(record.clone(), &targets).await? {
+            record = Box::pin(self.clear_claimed(&pending)).await?;
+            self.broadcast(&safe_points, &record.cleared);
+        }
+        Ok((safe_points, record))
+    }
+
+    fn broadcast(&mut self, safe_points: &GcPoints, cleared: &GcPoints) {
+        let next = (safe_points.map(|ts| ts.min(self.newest_ts)), cleared.clone());
+        // A recovered PD may have forgotten keyspaces. Without their own safe points, they would be collected up to the
+        // cluster's, which the engines never lower. A repaired safe point may be as low, until it next advances.
+        if self.sent.as_ref().is_some_and(|sent| *sent == next || next.0.cluster < sent.0.cluster) {
+            return;
+        }
+        tracing::info!(safe_point = safe_points.cluster, cleared = cleared.cluster, "updated the GC safe point");
+        let convert = |points: &GcPoints| SafePoints { cluster: points.cluster, keyspaces: points.keyspaces.clone() };
+        for core in (0..self.host.node.mailboxes.len()).map(|core| CoreId(core as u16)) {
+            self.host.control(core, ShardMessage::ClearedPoints(convert(&next.1)));
+            self.host.control(core, ShardMessage::SafePoint(convert(&next.0)));
+        }
+        self.sent = Some(next);
+    }
+
+    /// Makes this node the resolver, unless another is at work or the last attempt is too recent.
+    async fn claim(&self, mut record: Clearance, targets: &GcPoints) -> Result<bool, PdClientError> {
+        let (store, hash) = (self.host.node.store.0, targets.iter().map(|(_, ts)| ts).fold(0, base::hash::fold));
+        let attempts = if record.attempted == hash { record.attempts } else { 0 };
+        let pause = match record.resolver {
+            Some(other) if other != store => CLAIM_TIMEOUT,
+            None if attempts > 0 => {
+                self.node.config.shard.gc.poll_interval * (1_u32 << attempts.min(DOUBLINGS_MAX)) / 2
+            }
+            _ => Duration::ZERO,
+        };
+        if executor::now().since(self.seen.1) < pause {
+            return Ok(false);
+        }
+        (record.resolver, record.attempted, record.attempts) = (Some(store), hash, attempts.saturating_add(1));
+        self.pd.swap_clearance(self.seen.0, &record).await
+    }
+
+    async fn clear_claimed(&self, pending: &GcPoints) -> Result<Clearance, PdClientError> {
+        let mut work = Box::pin(clear(self.node, self.pd, pending)).fuse();
+        loop {
+            let renewal = async {
+                executor::sleep(CLAIM_RENEWAL).await;
+                self.pd.update_clearance(|_| {}).await
+            };
+            futures_util::select_biased! {
+                result = work => break result.map(drop)?,
+                _ = Box::pin(renewal).fuse() => {}
+            }
+        }
+        let store = self.host.node.store.0;
+        self.pd.update_clearance(|record| record.resolver = record.resolver.filter(|other| *other != store)).await
+    }
 }

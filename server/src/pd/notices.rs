@@ -19,7 +19,7 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     loop {
         executor::sleep(node.config.store_heartbeat.min(Notice::LIFETIME / 4)).await;
         let ((lag, failures), now, mut notices) =
-            (node.cdc_limits.take_lag_and_failures(), executor::now(), Vec::new());
+            (node.cdc_limits.take_lag_and_failures(), executor::now(), coordinator.gc_notices.borrow().clone());
         let mut warn = |kind, text: &str| notices.push(Notice::warning(kind, format!("store {store} {text}")));
         failed_at = (failures > 0).then_some(now).or(failed_at).filter(|at| now.since(*at) < MINUTE);
         if failed_at.is_some() {

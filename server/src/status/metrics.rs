@@ -39,6 +39,7 @@ base::metrics! {
         Gauge write_pressure_permille "From 0 (not throttled) to 1000 (writes are refused)." = write_pressure(shard);
         Gauge corrupt_ranges "Corrupt SSTs that are not repaired yet." = corrupt_files(shard) as u64;
         Gauge gc_safe_point "The GC safe point, as a TSO timestamp." = shard.ctx.engine.gc_context().safe_point();
+        Gauge gc_cleared_point "The GC safe point, or the lower timestamp up to which locks are resolved." = shard.ctx.engine.gc_context().collectable().map_or(0, |points| points.cluster);
         Counter gc_filtered_total "Records that compactions dropped." = shard.ctx.engine.gc_context().dropped_total();
         Counter gc_handed_over_total "Keys that compactions deferred to the GC worker."
             = shard.ctx.engine.gc_context().deferred_keys_total();

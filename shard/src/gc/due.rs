@@ -25,7 +25,7 @@ pub fn record_scan(shard: &Shard, region: RegionId, scanned: u64, found: u64) {
     let Some(peer) = peers.get(&region) else { return };
     add(&peer.activity.garbage.skipped, skipped);
     let is_due =
-        || shard.ctx.engine.gc_context().safe_points().is_some_and(|points| due_bytes(shard, peer, &points).is_some());
+        || shard.ctx.engine.gc_context().collectable().is_some_and(|points| due_bytes(shard, peer, &points).is_some());
     if peer.activity.garbage.skipped.get() < HOT_SKIPPED_ENTRIES {
         return;
     }

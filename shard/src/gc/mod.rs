@@ -7,4 +7,4 @@ mod sweep;
 pub(crate) mod worker;
 
 pub use due::record_scan;
-pub use safe_point::{raise_safe_point, safe_point};
+pub use safe_point::{raise_safe_point, safe_point, set_cleared_points};

@@ -18,6 +18,13 @@ pub fn raise_safe_point(shard: &Shard, safe_points: impl Into<SafePoints>) {
     }
 }
 
+/// Sets the points up to which all locks are resolved. GC passes neither them nor the safe points.
+pub fn set_cleared_points(shard: &Shard, cleared: SafePoints) {
+    if shard.ctx.engine.gc_context().set_cleared_points(cleared) {
+        shard.run_state.wake(Background::Gc);
+    }
+}
+
 /// Returns the GC safe point; 0 if none is known.
 pub fn safe_point(shard: &Shard) -> u64 {
     shard.ctx.engine.gc_context().safe_point()

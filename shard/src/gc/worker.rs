@@ -65,14 +65,14 @@ impl GcWorker {
         // `round` holds the safe points from which `due` was last computed.
         let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::<SafePoints>::default());
         while !self.shard.run_state.is_closing() {
-            let Some(safe_points) = garbage.safe_points() else {
+            let Some(safe_points) = garbage.collectable() else {
                 self.shard.run_state.wait_for_wake(Background::Gc).await;
                 continue;
             };
             let hot = || self.shard.gc_queue.pop();
             let result = if garbage.horizons().is_incomplete() {
                 // The engine lacks a record of some earlier removals, so raise all GC horizons to the safe point.
-                let garbage = garbage.clone();
+                let (garbage, safe_points) = (garbage.clone(), garbage.safe_points().unwrap_or(safe_points));
                 let complete = move || garbage.horizons().complete(&safe_points).map_err(TaskError::from);
                 executor::blocking(Class::Background, complete).await
             } else if let Some(keys) = Some(garbage.take_deferred_keys()).filter(|keys| !keys.is_empty()) {
@@ -85,7 +85,7 @@ impl GcWorker {
                 if round == safe_points {
                     self.wait_for_gc_work().await;
                 }
-                if std::mem::replace(&mut round, garbage.safe_points().unwrap_or(safe_points)) != round {
+                if std::mem::replace(&mut round, garbage.collectable().unwrap_or(safe_points)) != round {
                     self.shard.peers.checks.transfer(Check::LaterGc, Check::Gc);
                 }
                 let bytes;

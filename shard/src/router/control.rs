@@ -138,6 +138,8 @@ pub enum ShardMessage {
     RecordDestroyed { ranges: Vec<DestroyedRange>, reply: Reply<()> },
     /// New GC safe points.
     SafePoint(engine::SafePoints),
+    /// The points up to which all locks are resolved. It precedes each `SafePoint`.
+    ClearedPoints(engine::SafePoints),
     /// Reports and resets the load of the regions. Idle regions are omitted.
     TakeLoad { reply: Reply<CoreLoad> },
     /// Describes the shards for the status page.

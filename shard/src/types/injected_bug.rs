@@ -191,6 +191,8 @@ pub enum InjectedBug {
     ImportKeepsCachedTimestamps,
     /// GC collects the versions that a running flashback restores, and the flashback does not notice.
     GcOvertakesFlashback,
+    /// Nodes collect up to a safe point as if the client that moved it had resolved all locks.
+    GcTrustsClient,
     /// A peer that awaits the repair of its data accepts the leadership, which cancels the repair.
     CorruptPeerLeads,
     /// A merge whose source cannot be read on the target's leader neither finishes nor rolls back.
