@@ -2,6 +2,7 @@
 
 use super::etcd_txn::{self, query};
 use super::pd_recover::{PdRecover, run_pd_recover};
+use super::safe_point_checks::check_safe_point_puts;
 use crate::leader::LeaderState;
 use bytes::Bytes;
 use pd_core::kv::RangeError;
@@ -23,6 +24,7 @@ impl EtcdHandler {
         if let Some(command) = PdRecover::parse(&request, self.0.identity.cluster_id) {
             return run_pd_recover(&self.0, command, &request).await;
         }
+        check_safe_point_puts(&self.0, &etcd_txn::puts(&request)).await?;
         let command = |state: &mut State| {
             let response = etcd_txn::execute(state, &request)?;
             Ok(TxnResponse { header: self.header(state.space().revision()), ..response })

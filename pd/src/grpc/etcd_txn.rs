@@ -58,6 +58,16 @@ pub(super) fn check(request: &TxnRequest) -> Result<usize, Status> {
     Ok(check_txn(request, 0)?.bytes)
 }
 
+/// Returns the keys and values of the puts in all branches of a transaction that has passed [`check`].
+pub(super) fn puts(request: &TxnRequest) -> Vec<(&[u8], &[u8])> {
+    let of_ops = request.success.iter().chain(&request.failure).flat_map(|op| match &op.request {
+        Some(Request::RequestPut(put)) => vec![(&put.key[..], &put.value[..])],
+        Some(Request::RequestTxn(inner)) => puts(inner),
+        _ => Vec::new(),
+    });
+    of_ops.collect()
+}
+
 /// Executes a transaction that has passed [`check`].
 pub(super) fn execute(state: &mut State, request: &TxnRequest) -> Result<TxnResponse, Status> {
     let path = select_path(state, request);

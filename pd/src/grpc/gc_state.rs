@@ -2,12 +2,14 @@
 //!
 //! Errors are returned in the response header, with a code that clients match on.
 
+use super::safe_point_checks::check_reached;
 use crate::leader::LeaderState;
 use base::UnixTime;
 use bytes::Bytes;
 use pd_core::state::{Barrier, GcError, GcScope, NULL_KEYSPACE, State};
 use proto::rpc::{self, Shape, Status};
 use proto::{keyspacepb, pdpb};
+use std::rc::Rc;
 
 /// The methods that this module serves.
 pub(super) const GC_METHODS: &[(&str, Shape)] = &[
@@ -139,7 +141,7 @@ struct StatesResponse {
 
 /// Handles one of [`GC_METHODS`].
 pub(super) async fn handle_gc_method(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     method: &str,
     request: Bytes,
 ) -> Result<Bytes, Status> {
@@ -194,12 +196,14 @@ async fn get_gc_state(leader_state: &LeaderState, request: StateRequest, now: Un
 }
 
 async fn advance_safe_point(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     is_txn: bool,
     request: AdvanceRequest,
     now: UnixTime,
 ) -> Result<Bytes, Status> {
+    let reached = check_reached(leader_state, request.target).await?;
     let command = |state: &mut State| {
+        reached?;
         let scope = scope_of(state, request.keyspace_scope)?;
         if !is_txn {
             return state.advance_gc_safe_point(scope, request.target).map(|(old, new)| (old, new, String::new()));

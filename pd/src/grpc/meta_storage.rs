@@ -2,6 +2,7 @@
 //! method (`crate::member`).
 
 use super::etcd::{check_not_reserved, check_put};
+use super::safe_point_checks::check_safe_point_puts;
 use crate::leader::LeaderState;
 use bytes::Bytes;
 use pd_core::kv::{Op, RangeQuery, Record};
@@ -58,6 +59,7 @@ impl MetaStorage for MetaStorageHandler {
     async fn put(&self, _: CallContext, request: PutRequest) -> Result<PutResponse, Status> {
         self.check_request(request.header.as_ref())?;
         let (key, value) = (Bytes::copy_from_slice(&request.key), Bytes::copy_from_slice(&request.value));
+        check_safe_point_puts(&self.0, &[(&key[..], &value[..])]).await?;
         check_put(&self.0, &key, &value, request.lease)?;
         let command = |state: &mut State| {
             let before = state.space().get(&key).cloned();

@@ -24,6 +24,7 @@ mod pd_scans;
 mod pd_stores;
 mod pd_timestamps;
 mod resource_manager;
+mod safe_point_checks;
 mod watch;
 
 pub(crate) use etcd_txn::key_value as etcd_key_value;

@@ -1,9 +1,11 @@
 //! The GC safe point methods of release 8.5.
 
+use super::safe_point_checks::check_reached;
 use crate::leader::LeaderState;
-use pd_core::state::{GcError, GcScope, ServiceSafePoint, State};
+use pd_core::state::{GC_WORKER, GcError, GcScope, ServiceSafePoint, State};
 use proto::pdpb::*;
 use proto::rpc::Status;
+use std::rc::Rc;
 
 pub(super) async fn get_gc_safe_point(
     leader_state: &LeaderState,
@@ -14,7 +16,7 @@ pub(super) async fn get_gc_safe_point(
 }
 
 pub(super) async fn update_gc_safe_point(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     request: UpdateGcSafePointRequest,
 ) -> Result<UpdateGcSafePointResponse, Status> {
     let new_safe_point = update_safe_point(leader_state, None, request.safe_point).await?;
@@ -22,7 +24,7 @@ pub(super) async fn update_gc_safe_point(
 }
 
 pub(super) async fn update_service_gc_safe_point(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     request: UpdateServiceGcSafePointRequest,
 ) -> Result<UpdateServiceGcSafePointResponse, Status> {
     let ServiceSafePoint { service_id, ttl, min_safe_point } =
@@ -41,7 +43,7 @@ pub(super) async fn get_gc_safe_point_v2(
 }
 
 pub(super) async fn update_gc_safe_point_v2(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     request: UpdateGcSafePointV2Request,
 ) -> Result<UpdateGcSafePointV2Response, Status> {
     let new_safe_point = update_safe_point(leader_state, Some(request.keyspace_id), request.safe_point).await?;
@@ -49,7 +51,7 @@ pub(super) async fn update_gc_safe_point_v2(
 }
 
 pub(super) async fn update_service_safe_point_v2(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     request: UpdateServiceSafePointV2Request,
 ) -> Result<UpdateServiceSafePointV2Response, Status> {
     let keyspace = Some(request.keyspace_id);
@@ -73,19 +75,24 @@ pub(super) async fn get_all_gc_safe_point_v2(
     Ok(GetAllGcSafePointV2Response { header: leader_state.header(), gc_safe_points, revision })
 }
 
-async fn update_safe_point(leader_state: &LeaderState, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
+async fn update_safe_point(leader_state: &Rc<LeaderState>, keyspace: Option<u32>, target: u64) -> Result<u64, Status> {
+    check_reached(leader_state, target).await?.map_err(|error| Status::unknown(error.to_string()))?;
     let now = leader_state.clock.now();
     let command = |state: &mut State| state.update_gc_safe_point(state.gc_scope(keyspace)?, target, now);
     leader_state.write(command).await?.map_err(|error| Status::unknown(error.to_string()))
 }
 
 async fn update_service_safe_point(
-    leader_state: &LeaderState,
+    leader_state: &Rc<LeaderState>,
     keyspace: Option<u32>,
     service: &[u8],
     ttl: i64,
     safe_point: u64,
 ) -> Result<ServiceSafePoint, Status> {
+    // Other services only hold the safe point back, which does no harm in the future.
+    if service == GC_WORKER.as_bytes() {
+        check_reached(leader_state, safe_point).await?.map_err(|error| Status::unknown(error.to_string()))?;
+    }
     let now = leader_state.clock.now();
     let service = String::from_utf8_lossy(service);
     let command = |state: &mut State| {

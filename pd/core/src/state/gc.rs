@@ -15,7 +15,7 @@ pub const MIN_START_TS_PREFIX: &[u8] = b"/tidb/server/minstartts/";
 /// The key of the txn safe point, which old clients read directly.
 const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 /// The service id with which old GC workers set the txn safe point.
-const GC_WORKER: &str = "gc_worker";
+pub const GC_WORKER: &str = "gc_worker";
 /// The service id with which old BR versions set a global barrier.
 const NATIVE_BR: &str = "native_br";
 /// The keyspace id that means "no keyspace".
@@ -108,6 +108,14 @@ pub enum GcError {
         "[PD:gc:ErrGCBarrierTSBehindTxnSafePoint]trying to add a GC barrier with ts less than txn safe point, current txn safe point: {txn}, given barrier ts: {given}"
     )]
     BarrierBehind { txn: u64, given: u64 },
+    #[error(
+        "[PD:gc:ErrInvalidArgument]the safe point {given} is above the newest timestamp {newest}; pass a timestamp from PD, or milliseconds of the past shifted left by 18 bits"
+    )]
+    Ahead { given: u64, newest: u64 },
+    #[error(
+        "[PD:gc:ErrInvalidArgument]the safe point {given} passes the GC barrier {id} at {ts}; advance the safe point of the service gc_worker first, and use the result"
+    )]
+    PassesBarrier { given: u64, id: String, ts: u64 },
     #[error("[PD:gc:ErrReservedGCBarrierID]trying to set a GC barrier with reserved barrier ID: {0}")]
     Reserved(String),
     #[error("[PD:gc:ErrInvalidArgument]{0}")]
@@ -158,10 +166,11 @@ impl State {
         self.barriers_at(&self.keys.global_gc_barriers(), now)
     }
 
-    /// Returns the txn safe point of a scope.
+    /// Returns the txn safe point of a scope. A client that lowers or deletes its key cannot take it below the GC safe
+    /// point, where a barrier would protect nothing.
     pub fn txn_safe_point(&self, scope: GcScope) -> u64 {
         let text = self.space.value(&saved_safe_point(scope));
-        text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0)
+        text.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0).max(self.gc_safe_point(scope))
     }
 
     /// Returns the GC safe point of a scope.
@@ -235,6 +244,14 @@ impl State {
             self.advance_txn_safe_point(scope, target, now)?;
         }
         self.advance_gc_safe_point(scope, target).map(|(_, new)| new)
+    }
+
+    /// Checks that a safe point that a client writes to its key passes no barrier.
+    pub fn check_barriers(&self, scope: GcScope, given: u64, now: UnixTime) -> Result<(), GcError> {
+        let GcState { txn_safe_point, barriers, .. } = self.gc_state(scope, now);
+        let mut all = barriers.into_iter().chain(self.global_gc_barriers(now));
+        let passed = all.find(|barrier| barrier.ts.max(txn_safe_point) < given);
+        passed.map_or(Ok(()), |Barrier { id, ts, .. }| Err(GcError::PassesBarrier { given, id, ts }))
     }
 
     /// Sets a barrier for `ttl` seconds; `i64::MAX` never expires.

@@ -21,7 +21,9 @@ mod unsafe_recovery;
 mod version;
 
 pub use cluster::{BootstrapError, ClusterError, InvalidBootstrap};
-pub use gc::{Barrier, GcError, GcScope, GcState, MIN_START_TS_PREFIX, NULL_KEYSPACE, ServiceSafePoint, TxnAdvance};
+pub use gc::{
+    Barrier, GC_WORKER, GcError, GcScope, GcState, MIN_START_TS_PREFIX, NULL_KEYSPACE, ServiceSafePoint, TxnAdvance,
+};
 pub use keys::{CLUSTER_ID, Keys};
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError, check_keyspace_name};
 pub use recovery::{RECOVERY_BARRIER, RecoveryError};

@@ -66,8 +66,9 @@ impl State {
         self.skip_ids(floors.id);
         self.skip_keyspace_ids(floors.keyspace_id);
         self.set_timestamp_bound(floors.timestamp_ms);
+        let is_ahead = base::TimeStamp(floors.txn_safe_point).millis() > self.timestamp_bound();
         // The GC safe point stays: it would also apply to forgotten keyspaces that had a lower one of their own.
-        if floors.txn_safe_point > self.txn_safe_point(GcScope::CLUSTER) {
+        if !is_ahead && floors.txn_safe_point > self.txn_safe_point(GcScope::CLUSTER) {
             self.commit(vec![Op::put(saved_safe_point(GcScope::CLUSTER), floors.txn_safe_point.to_string())]);
         }
     }
