@@ -8,6 +8,7 @@ mod consistency;
 mod console;
 mod encryption;
 mod escape;
+mod gc;
 mod health;
 mod json_file;
 mod keys;
@@ -86,6 +87,11 @@ enum CtlCommand {
         #[command(subcommand)]
         command: Option<KeyspaceCommand>,
     },
+    /// Show and repair what holds garbage collection back. Shows it by default.
+    Gc {
+        #[command(subcommand)]
+        command: Option<gc::GcCommand>,
+    },
     /// Show and change the users, roles and grants of authorization. Shows them by default.
     Auth {
         #[command(subcommand)]
@@ -162,6 +168,7 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::Encryption => encryption::run(&connect().await?, console).await,
         CtlCommand::Regions { limit } => connect().await?.regions(limit, console).await,
         CtlCommand::Key(command) => Box::pin(keys::run(command, &args.keys, &connect().await?, console)).await,
+        CtlCommand::Gc { command } => Box::pin(gc::run(command, &connect().await?, console)).await,
         CtlCommand::Keyspace { command } => {
             keyspaces::run(command.unwrap_or(KeyspaceCommand::List), &connect().await?, console).await
         }
