@@ -34,6 +34,8 @@ features! {
     Gc 65,
     /// The nodes advance the safe point, instead of a client.
     NodeGc 30,
+    /// Two tenants leave locks that the GC client does not see. One also leaves bad locks, and sends future safe points.
+    CarelessGc 40,
     /// Raw and transactional imports.
     Imports 50,
     /// Backups, which are restored later.
@@ -107,7 +109,7 @@ impl Feature {
             Feature::Ttl => others.has(Raw),
             Feature::Keyspaces => others.has(ApiV2) && others.has(Tables),
             Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup => others.has(ApiV2) || !others.has(Raw),
-            Feature::NodeGc => others.has(Feature::Gc),
+            Feature::NodeGc | Feature::CarelessGc => others.has(Feature::Gc),
             Feature::Imports | Feature::Backups => others.has(Raw) || others.has(Tables),
             Feature::Flashback | Feature::DestroyRange | Feature::Coprocessor | Feature::SharedLocks => {
                 others.has(Tables)

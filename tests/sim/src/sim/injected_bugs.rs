@@ -118,6 +118,7 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::GcOutlivesSnapshot => &[ApiV2, Raw, Gc, Imports],
         InjectedBug::ImportKeepsCachedTimestamps => &[ApiV2, Raw, Imports, Cancellation],
         InjectedBug::GcOvertakesFlashback => &[Tables, Gc, Flashback],
+        InjectedBug::GcTrustsClient => &[ApiV2, Tables, Gc, CarelessGc],
         InjectedBug::FeedIgnoresLocks | InjectedBug::FeedIgnoresMemoryLocks | InjectedBug::ResolvedTsOvertakesRows => {
             &[Transactions, Tables, ChangeFeeds]
         }

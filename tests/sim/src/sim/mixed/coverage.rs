@@ -9,6 +9,7 @@ use super::{Mix, Switch};
 /// The name of every [`base::rare`] mark. A test compares the list with the source.
 pub const RARE_STATES: &[&str] = &[
     "GC overtakes a flashback",
+    "GC passes an abandoned transaction",
     "SST recompressed",
     "SST rewritten for encryption",
     "a compaction expires a value",

@@ -7,6 +7,7 @@
 //! A run is short, because a campaign reaches more combinations with many short runs than with a few long ones. To make
 //! up for that, slices and rate limits are tiny, so that a background task spends most of its time half done.
 
+mod careless_gc;
 mod corruption;
 mod coverage;
 mod progress;

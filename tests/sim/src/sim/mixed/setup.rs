@@ -91,6 +91,11 @@ impl Cluster {
             let mode = ClientMode::Mixed(Duration::from_millis(prng.range(200, 800)));
             tasks.extend((0..2).map(|_| hot_keys::run(prng.next_u64(), history(), stop(), mode).boxed_local()));
         }
+        if plan.has(Feature::CarelessGc) {
+            let tenant =
+                |is_careless| super::careless_gc::run(is_careless, prng.fork(), history(), stop()).boxed_local();
+            tasks.extend([false, true].map(tenant));
+        }
         if plan.has(Feature::Operators) {
             let pause = Duration::from_millis(prng.range(300, 2000));
             tasks.push(operators::run(prng.next_u64(), history(), stop(), pause, plan).boxed_local());

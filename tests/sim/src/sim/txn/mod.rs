@@ -28,5 +28,5 @@ mod table;
 mod workload;
 
 pub(super) use gc::{GcDriver, gc_life_time};
-pub(super) use run::{CLIENTS, TxnRun, TxnStats};
+pub(super) use run::{CLIENTS, FOREIGN_KEYSPACES, TxnRun, TxnStats};
 pub(super) use table::{TABLES, draw_table_key};

@@ -23,6 +23,8 @@ use crate::sim::workload::History;
 use crate::sim::{Focus, Plan};
 
 pub(in crate::sim) const CLIENTS: u64 = 7;
+/// The prefixes of other tenants, whose locks these clients leave alone.
+pub(in crate::sim) const FOREIGN_KEYSPACES: [&[u8]; 2] = [b"x\0\0\x18", b"x\0\0\x19"];
 /// Maximum attempts of a request that must eventually succeed.
 const ATTEMPTS: u32 = 20;
 const SCAN_LIMIT: u32 = 256;
@@ -249,7 +251,8 @@ async fn all_locks(client: &TxnClient, max_version: u64) -> Result<Vec<kv::LockI
             }
         };
         last_response = executor::now();
-        locks.extend(found);
+        let is_own = |lock: &kv::LockInfo| !FOREIGN_KEYSPACES.iter().any(|prefix| lock.key.starts_with(prefix));
+        locks.extend(found.into_iter().filter(is_own));
         let Some(end) = end else { return Ok(locks) };
         cursor = end;
     }
