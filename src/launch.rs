@@ -25,7 +25,9 @@ impl Launch<'_> {
     /// Runs `--config-check`, which is as strict as a first start and changes nothing.
     pub fn check(&self) -> Result<()> {
         self.notes.refuse_mistakes()?;
-        self.config.tls().load()?;
+        for message in self.config.server_tls()?.iter().flat_map(net::Tls::warnings) {
+            eprintln!("warning: {message}");
+        }
         self.config.check_master_key()?;
         for message in self.notes.messages() {
             eprintln!("warning: {message}");

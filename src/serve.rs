@@ -65,7 +65,7 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
         shard: sizing.shard.clone(),
         snapshots: config.snapshots(),
         log: sizing.log.clone(),
-        server: net::ServerConfig { tls: config.tls().load()?, ..sizing.server.clone() },
+        server: net::ServerConfig { tls: config.server_tls()?, ..sizing.server.clone() },
         region_heartbeat: config.pd_heartbeat,
         store_heartbeat: config.pd_store_heartbeat,
         source: Some(Arc::new(LiveConfig::new(config.clone(), sizing.clone(), log_filter))),

@@ -48,5 +48,4 @@ pub use memory::SMALL_WINDOW;
 pub use metrics::NetMetrics;
 pub use server::plain::{HttpHandler, HttpRequest, HttpResponse};
 pub use server::{Router, Server, call_arrival};
-pub use tls::user_of_certificate;
 pub use tls::{CertificateInfo, Expiry, Reload, ReloadCounts, TLS_RELOAD_METRICS, Tls, TlsConfig, TlsError};

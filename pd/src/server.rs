@@ -61,6 +61,7 @@ impl PdServer {
             listeners.push(TcpListener::bind(addr).await.map_err(|source| PdError::Listen { addr, source })?);
         }
         let url = advertised_url(&config, addr)?;
+        config.server.tls.iter().for_each(|tls| tls.advertise(&[&url]));
         let (local, persisted) = load(&config, &recovered, &url).await?;
         let node_config = NodeConfig {
             tick: config.raft_tick,

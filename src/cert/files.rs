@@ -82,11 +82,12 @@ impl Directory {
         let write = |path: &Path| {
             fs::create_dir_all(&self.0)?;
             let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
-            if let Some(old) =
-                path.metadata().ok().filter(|old| file.metadata().is_ok_and(|new| new.uid() != old.uid()))
-            {
-                // The service's user must still be able to read what root has replaced.
-                std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            // A service must still be able to read what another user has replaced.
+            if let Ok(old) = path.metadata() {
+                std::os::unix::fs::fchown(&file, Some(old.uid()), Some(old.gid())).map_err(|error| {
+                    io::Error::other(format!("its owner and group cannot be kept: {error}; run the command as root"))
+                })?;
+                file.set_permissions(old.permissions())?;
             }
             file.write_all(text.as_bytes())?;
             file.sync_all()?;

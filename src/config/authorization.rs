@@ -28,16 +28,16 @@ impl Config {
                 "security.authorization.{key} must list the common names of {whose}, and no empty name"
             );
         }
-        // Loading the certificate reports an unreadable one.
-        if let Some(own) = net::user_of_certificate(&self.cert_path) {
-            ensure!(
-                self.authorization_nodes.contains(&own),
-                "security.authorization.nodes lacks {own:?}, the common name of {}, so the cluster would refuse this \
-                 process; add the name on all nodes and PD members",
-                self.cert_path.display()
-            );
-        }
-        Ok(())
+        Ok(self.tls().check_node(&self.authorization_nodes)?)
+    }
+
+    /// Loads the certificates of a server, whose reloads keep its name among those of the nodes.
+    ///
+    /// # Errors
+    /// See [`net::TlsConfig::load`].
+    pub fn server_tls(&self) -> Result<Option<net::Tls>> {
+        let nodes = if self.authorization_mode == Mode::Off { &[][..] } else { &self.authorization_nodes };
+        Ok(self.tls().load()?.inspect(|tls| tls.serve_as(nodes)))
     }
 
     /// Returns the authorizer of a server, or `None` if authorization is off.

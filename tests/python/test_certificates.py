@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import http.client
+import os
 import re
 import socket
 import ssl
@@ -12,10 +13,11 @@ import time
 import pytest
 from client.patience import wait_for
 from client.process import binary, dev
-from client.servers import Server
+from client.servers import Server, start_node
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.x509.name import _ASN1Type
 
 DAY = 86400
 
@@ -38,6 +40,15 @@ def fails(*words):
 
 def flags(certs, name, ca="ca"):
     return "--cacert", certs / f"{ca}.pem", "--cert", certs / f"{name}.pem", "--key", certs / f"{name}-key.pem"
+
+
+def tls_settings(certs, name):
+    paths = zip(("ca", "cert", "key"), flags(certs, name)[1::2])
+    return "".join(f'security.{kind}-path = "{path}"\n' for kind, path in paths)
+
+
+def authorization():
+    return 'security.authorization = { mode = "enforce", nodes = ["node"], admins = ["admin"] }\n'
 
 
 def load(certs, name):
@@ -223,8 +234,12 @@ def test_ctl_names_why_a_connection_fails(certs, pd, tmp_path, cluster):
     ]:
         assert expected in fails("ctl", "--pd", address, *tls, "stores")
     succeeds("cert", "issue", "node", "--hosts", "elsewhere", "--force", "--dir", tmp_path / "live")
-    words = "ctl", "--pd", pd, *flags(certs, "admin"), "stores"
-    wait_for("a wrong name", lambda: "add this host to its subjectAltName" in basalt(*words).stderr)
+    with contextlib.ExitStack() as stack:
+        words = "pd", "--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'second'}", *flags(tmp_path / "live", "node")
+        server = Server(stack, tmp_path / "second.log", *words)
+        refusal = fails("ctl", "--pd", server.ready()["address"], *flags(certs, "admin"), "stores")
+        assert "add this host to its subjectAltName" in refusal
+        wait_for("a warning", lambda: "lacks the advertised host 127.0.0.1" in server.log.read_text())
 
 
 def test_a_reload_keeps_good_certificates_until_the_new_ones_are_valid(certs, pd, tmp_path):
@@ -263,6 +278,101 @@ def test_a_reload_keeps_good_certificates_until_the_new_ones_are_valid(certs, pd
         install("node.pem", (certs / "early.pem").read_bytes())
         wait_for("the new certificate", lambda: expiry(connection) != first)
         assert time.time() >= load(certs, "early").not_valid_before_utc.timestamp()
+
+
+def variant(certs, subject=None, extension=None, serial=1, signer=None, digest=hashes.SHA256, **signing):
+    """Returns the node's certificate with other parts. Its key stays the same."""
+    node, extensions = load(certs, "node"), {part.oid: part.value for part in load(certs, "node").extensions}
+    times = node.not_valid_before_utc, node.not_valid_after_utc
+    builder = x509.CertificateBuilder(node.issuer, subject or node.subject, node.public_key(), serial, *times)
+    for value in (extensions | ({extension.oid: extension} if extension else {})).values():
+        builder = builder.add_extension(value, False)
+    signer = signer or serialization.load_pem_private_key((certs / "ca-key.pem").read_bytes(), None)
+    return builder.sign(signer, digest(), **signing).public_bytes(serialization.Encoding.PEM)
+
+
+def replace(path, data):
+    path.with_name("next").write_bytes(data)
+    path.with_name("next").rename(path)
+
+
+def test_a_reload_takes_nothing_that_locks_the_process_out(certs, tmp_path):
+    config, good = tls_settings(certs, "node") + authorization(), contents(certs)["node.pem"]
+    (tmp_path / "pd.toml").write_text(config)
+    renewals = {
+        'nodes lacks "db1"': variant(certs, x509.Name.from_rfc4514_string("CN=db1")),
+        "advertised host 127.0.0.1": variant(certs, extension=x509.SubjectAlternativeName([x509.DNSName("db1")])),
+        "also serverAuth": variant(certs, extension=x509.ExtendedKeyUsage([x509.OID_CLIENT_AUTH])),
+        "is skipped": good + b"  " + good,
+    }
+    with contextlib.ExitStack() as stack:
+        words = "pd", "--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'pd'}", f"--config={tmp_path / 'pd.toml'}"
+        pd = Server(stack, tmp_path / "pd.log", *words).ready()["address"]
+        node = start_node(stack, tmp_path, tmp_path / "node", pd, config + "storage.reserve-space = 0").ready()
+
+        def has_refused(address, log, cause):
+            with connect(certs, address) as connection:
+                assert metrics(connection)["reloads_total"] == 0
+            return cause in (tmp_path / log).read_text()
+
+        for cause, data in renewals.items():
+            replace(certs / "node.pem", data)
+            for process in (pd, "pd.log"), (node["status"].removeprefix("https://"), "node.log"):
+                wait_for(cause, lambda process=process, cause=cause: has_refused(*process, cause))
+
+
+def test_files_are_read_as_cat_and_editors_leave_them(certs, pd, tmp_path):
+    succeeds("cert", "init", "--dir", tmp_path / "other")
+    files, other, mark = contents(certs), contents(tmp_path / "other")["ca.pem"], b"\xef\xbb\xbf"
+    ours, words = files["ca.pem"], ("ctl", "--pd", pd, *flags(certs, "admin"), "member")
+    for name in "admin.pem", "admin-key.pem":
+        (certs / name).write_bytes(mark + files[name])
+    for data in other.rstrip() + ours, mark + ours + other, other.rstrip() + mark + ours.replace(b"\n", b"\r\n"):
+        (certs / "ca.pem").write_bytes(data)
+        succeeds(*words)
+    (certs / "ca.pem").write_bytes(other + b"# " + ours)
+    assert "no trusted CA" in fails(*words)
+
+
+def test_a_server_names_the_real_fault_of_its_files(certs, tmp_path):
+    (tmp_path / "check.toml").write_text(tls_settings(certs, "node") + authorization())
+    forge(certs, "expired", end=-60, is_ca=True)
+    good, pem = contents(certs), serialization.Encoding.PEM
+    key, passphrase = serialization.load_pem_private_key(good["node-key.pem"], None), b"passphrase"
+    forms = serialization.PrivateFormat.PKCS8, serialization.PrivateFormat.TraditionalOpenSSL
+    locked = [key.private_bytes(pem, form, serialization.BestAvailableEncryption(passphrase)) for form in forms]
+    bare = bytes.fromhex("3041020100301306072a8648ce3d020106082a8648ce3d030107042730250201010420")
+    bare = ssl.DER_cert_to_PEM_cert(bare + key.private_numbers().private_value.to_bytes(32, "big"))
+    pss = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.MAX_LENGTH)
+    teletex = x509.Name([x509.NameAttribute(x509.OID_COMMON_NAME, "node", _ASN1Type.T61String)])
+    for name, data, starts, cause in [
+        ("node.pem", variant(certs, digest=hashes.SHA512), True, "ECDSA and SHA-512"),
+        ("node.pem", variant(certs, signer=rsa.generate_private_key(65537, 2048), rsa_padding=pss), True, "saltlen"),
+        ("node.pem", variant(certs, extension=x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), True, "clientAuth"),
+        ("node.pem", variant(certs, signer=key), True, "no trusted CA"),
+        ("node.pem", good["node.pem"].rstrip() + good["expired.pem"], True, "CN=expired expired"),
+        ("node.pem", variant(certs, x509.Name.from_rfc4514_string("CN=node,CN=db1")), False, "2 common names"),
+        ("node.pem", variant(certs, teletex), False, "TeletexString"),
+        ("node.pem", variant(certs, serial=2**250), False, "serial number"),
+        ("node-key.pem", bare.replace("CERTIFICATE", "PRIVATE KEY").encode(), False, "public part"),
+        *(("node-key.pem", data, False, "has a passphrase") for data in locked),
+    ]:
+        (certs / name).write_bytes(data)
+        result = basalt("pd", "--config-check", "--config", tmp_path / "check.toml")
+        assert cause in result.stderr and (result.returncode == 0) == starts, (cause, result.stderr)
+        (certs / name).write_bytes(good[name])
+    assert basalt("pd", "--config-check", "--config", tmp_path / "check.toml").stderr == ""
+
+
+def test_a_replaced_file_keeps_its_group_and_mode(certs):
+    group = 4242 if os.geteuid() == 0 else max([os.getegid(), *os.getgroups()])
+    modes = {certs / "admin-key.pem": 0o640, certs / "admin.pem": 0o664}
+    for path, mode in modes.items():
+        os.chown(path, -1, group)
+        path.chmod(mode)
+    for words in ["renew", "admin"], ["issue", "admin", "--force"]:
+        succeeds("cert", *words, "--dir", certs)
+        assert all((path.stat().st_gid, path.stat().st_mode & 0o777) == (group, mode) for path, mode in modes.items())
 
 
 def test_config_check_refuses_what_a_start_refuses(tmp_path):

@@ -20,7 +20,7 @@ const REPORTED_NAMES_MAX: usize = 8;
 pub(super) enum NameError {
     #[error("the certificate's names {0:?} are not among the allowed names in cert-allowed-cn")]
     NotAllowed(Vec<String>),
-    #[error("failed to parse the certificate's names")]
+    #[error("failed to parse the certificate's names; check that its serial number has at most 20 bytes")]
     Unreadable,
 }
 
@@ -35,15 +35,16 @@ impl AllowedNames {
     pub(super) fn new(inner: Arc<dyn ClientCertVerifier>, allowed: Vec<String>) -> AllowedNames {
         AllowedNames { inner, allowed }
     }
+}
 
-    fn check_names(&self, certificate: &[u8]) -> Result<(), NameError> {
-        let mut names = names(certificate).ok_or(NameError::Unreadable)?;
-        if names.iter().any(|name| self.allowed.contains(name)) {
-            return Ok(());
-        }
-        names.truncate(REPORTED_NAMES_MAX);
-        Err(NameError::NotAllowed(names))
+/// Fails unless the certificate has one of the `allowed` names.
+pub(super) fn check(allowed: &[String], certificate: &[u8]) -> Result<(), NameError> {
+    let mut names = names(certificate).ok_or(NameError::Unreadable)?;
+    if names.iter().any(|name| allowed.contains(name)) {
+        return Ok(());
     }
+    names.truncate(REPORTED_NAMES_MAX);
+    Err(NameError::NotAllowed(names))
 }
 
 /// Returns the common names and DNS names of a DER certificate, or `None` if it is malformed.
@@ -81,7 +82,7 @@ impl ClientCertVerifier for AllowedNames {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
-        match self.check_names(end_entity) {
+        match check(&self.allowed, end_entity) {
             Ok(()) => Ok(verified),
             Err(error) => Err(CertificateError::Other(OtherError(Arc::new(error))).into()),
         }

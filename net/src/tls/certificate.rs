@@ -2,8 +2,9 @@
 //!
 //! rustls checks only a peer's certificate. A process would start with one of its own that every peer refuses.
 
-use super::config::{TlsError, certificates};
+use super::config::TlsError;
 use super::explain;
+use super::pem::certificates;
 use rustls::pki_types::CertificateDer;
 use std::net::IpAddr;
 use std::path::Path;

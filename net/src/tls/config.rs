@@ -3,15 +3,16 @@
 use super::allowed_names::AllowedNames;
 use super::certificate::{self, Expiry};
 use super::explain;
+use super::fitness::{self, Flaw, Flaws};
+use super::pem::{self, PemFile};
 use super::reload::Tls;
-use rustls::client::Resumption;
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::ring;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
-use rustls::{ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, Error, InconsistentKeys, RootCertStore, ServerConfig};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -49,6 +50,9 @@ pub enum TlsError {
     /// A file has invalid contents.
     #[error("{}: {reason}", path.display())]
     Invalid { path: PathBuf, reason: String },
+    /// New files would make connections fail that work with the current ones.
+    #[error("{0}")]
+    Unfit(String),
     /// A certificate is valid only from `not_before`, in seconds since the Unix epoch.
     #[error("{}: {reason}", path.display())]
     NotYetValid { path: PathBuf, reason: String, not_before: u64 },
@@ -67,8 +71,9 @@ pub(super) struct RustlsConfigs {
     pub(super) http1_client: Arc<ClientConfig>,
     pub(super) http2_client: Arc<ClientConfig>,
     pub(super) expiry: Expiry,
-    /// Why a peer with the same CA file would refuse this certificate. A tool's certificate may well have another CA.
-    pub(super) distrust: Option<String>,
+    pub(super) certificate: CertificateDer<'static>,
+    /// The flaws that do not depend on the certificate's names.
+    pub(super) flaws: Flaws,
 }
 
 /// The protocol that a client speaks. It offers no other, because a server may hold it to its offer.
@@ -123,24 +128,38 @@ impl TlsConfig {
         [&self.ca_path, &self.cert_path, &self.key_path]
     }
 
+    /// Fails unless the certificate's common name is one of `nodes`. An unreadable file is left to
+    /// [`load`](Self::load). Blocks.
+    pub fn check_node(&self, nodes: &[String]) -> Result<(), TlsError> {
+        let Ok(chain) = pem::certificates(&self.cert_path) else { return Ok(()) };
+        fitness::check_node(nodes, &chain[0]).map_err(|why| TlsError::invalid(&self.cert_path, why))
+    }
+
     /// Reads and validates the files.
     pub(super) fn build_configs(&self) -> Result<RustlsConfigs, TlsError> {
+        let [ca, cert, key] = self.paths().map(PemFile::read);
+        let files = [ca?, cert?, key?];
+        self.build_from(&files.each_ref().map(PemFile::normalized)).or_else(|error| {
+            // A bad certificate that earlier releases have skipped must not stop a start.
+            let Ok(mut configs) = self.build_from(&files) else { return Err(error) };
+            configs.flaws.insert(Flaw::SkippedCertificate, error.to_string());
+            Ok(configs)
+        })
+    }
+
+    fn build_from(&self, [ca, cert, key]: &[PemFile<'_>; 3]) -> Result<RustlsConfigs, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
-        let (authorities, chain) = (certificates(&self.ca_path)?, certificates(&self.cert_path)?);
+        let (authorities, chain) = (ca.certificates()?, cert.certificates()?);
         let now = executor::unix_time().seconds();
         let expiry = certificate::check((&self.cert_path, &chain), (&self.ca_path, &authorities), now)?;
         let roots = Arc::new(self.root_store(authorities)?);
-        let key = PrivateKeyDer::from_pem_slice(&read(&self.key_path)?)
-            .map_err(|error| TlsError::invalid(&self.key_path, format!("no private key found: {error}")))?;
+        let (key, certificate) = (key.private_key()?, chain[0].clone());
 
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|error| TlsError::invalid(&self.ca_path, error))?;
-        let time = UnixTime::since_unix_epoch(Duration::from_secs(now));
-        let distrust = verifier.verify_client_cert(&chain[0], &chain[1..], time).err().map(|error| match error {
-            Error::InvalidCertificate(defect) => explain::of_certificate(&defect),
-            other => other.to_string(),
-        });
+        let mut flaws = self.chain_flaws(&chain, &roots, &*verifier, now);
+        flaws.extend(ca.skipped().or_else(|| cert.skipped()).map(|why| (Flaw::SkippedCertificate, why.to_string())));
         let verifier: Arc<dyn ClientCertVerifier> = match self.cert_allowed_cn.as_slice() {
             [] => verifier,
             names => Arc::new(AllowedNames::new(verifier, names.to_vec())),
@@ -150,7 +169,7 @@ impl TlsConfig {
             .map_err(|error| TlsError::invalid(&self.cert_path, error))?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(|error| self.unusable_pair(&error))?;
+            .map_err(|error| self.unusable_pair(&error, &key))?;
         server.alpn_protocols = vec![Alpn::Http2.name(), Alpn::Http1.name()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
@@ -159,14 +178,40 @@ impl TlsConfig {
             .with_safe_default_protocol_versions()
             .map_err(|error| TlsError::invalid(&self.cert_path, error))?
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain, key)
-            .map_err(|error| self.unusable_pair(&error))?;
+            .with_client_auth_cert(chain, key.clone_key())
+            .map_err(|error| self.unusable_pair(&error, &key))?;
         client.resumption = Resumption::disabled();
         let [http1_client, http2_client] = [Alpn::Http1, Alpn::Http2].map(|protocol| {
             client.alpn_protocols = vec![protocol.name()];
             Arc::new(client.clone())
         });
-        Ok(RustlsConfigs { server: Arc::new(server), http1_client, http2_client, expiry, distrust })
+        Ok(RustlsConfigs { server: Arc::new(server), http1_client, http2_client, expiry, certificate, flaws })
+    }
+
+    /// Verifies the process's chain as a peer with the same CA file would.
+    fn chain_flaws(
+        &self,
+        chain: &[CertificateDer<'_>],
+        roots: &RootCertStore,
+        verifier: &dyn ClientCertVerifier,
+        now: u64,
+    ) -> Flaws {
+        use CertificateError::{InvalidPurpose, InvalidPurposeContext};
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(now));
+        let algorithms = ring::default_provider().signature_verification_algorithms.all;
+        let as_client = verifier.verify_client_cert(&chain[0], &chain[1..], time).err();
+        let as_server = ParsedCertificate::try_from(&chain[0])
+            .and_then(|own| verify_server_cert_signed_by_trust_anchor(&own, roots, &chain[1..], time, algorithms))
+            .err()
+            .filter(|error| matches!(error, Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. })));
+        let describe = |(flaw, error): (Flaw, Option<Error>)| {
+            let why = match error? {
+                Error::InvalidCertificate(defect) => explain::of_certificate(&defect),
+                other => other.to_string(),
+            };
+            Some((flaw, format!("{}: peers would refuse it: {why}", self.cert_path.display())))
+        };
+        [(Flaw::Distrusted, as_client), (Flaw::NoServerUsage, as_server)].into_iter().filter_map(describe).collect()
     }
 
     fn root_store(&self, authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, TlsError> {
@@ -177,7 +222,7 @@ impl TlsConfig {
         Ok(store)
     }
 
-    fn unusable_pair(&self, error: &Error) -> TlsError {
+    fn unusable_pair(&self, error: &Error, key: &PrivateKeyDer<'_>) -> TlsError {
         match error {
             Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                 let key = self.key_path.display();
@@ -186,25 +231,9 @@ impl TlsConfig {
             Error::InvalidCertificate(defect) => {
                 TlsError::invalid(&self.cert_path, format!("invalid certificate: {}", explain::of_certificate(defect)))
             }
-            _ => TlsError::invalid(
-                &self.key_path,
-                format!("the key is malformed or unsupported; {}", explain::KEY_TYPES),
-            ),
+            _ => TlsError::invalid(&self.key_path, explain::of_key(key.secret_der())),
         }
     }
-}
-
-/// Reads the certificates in a file. Fails if there are none.
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err(TlsError::invalid(path, "no certificate found")),
-        found => found.map_err(|error| TlsError::invalid(path, error)),
-    }
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }
 
 /// Checks certificate validity periods against the executor's clock.

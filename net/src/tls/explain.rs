@@ -4,13 +4,17 @@
 
 use super::certificate::format_time;
 use rustls::{AlertDescription as Alert, CertificateError as Defect, Error, InvalidMessage, PeerIncompatible};
+use x509_cert::der::oid::db::rfc5912 as oids;
+use x509_cert::spki::ObjectIdentifier;
+
+const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
 
 pub(super) const VERSION_1: &str = "is X.509 version 1, and only version 3 is supported; issue it again with an \
      extension such as subjectAltName, or with `basalt cert`";
 pub(super) const CA_AS_LEAF: &str =
     "has CA:TRUE, which only a CA may have; issue it again with basicConstraints=CA:FALSE";
 pub(super) const CURVE: &str = "uses an unsupported elliptic curve, such as P-521; use P-256, P-384, Ed25519 or RSA";
-pub(super) const KEY_TYPES: &str = "use P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits";
+const KEY_TYPES: &str = "use P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits";
 
 pub(super) fn expired(not_after: u64) -> String {
     format!("expired at {}; renew it, or correct the clock", format_time(not_after))
@@ -44,7 +48,11 @@ pub(super) fn of_certificate(defect: &Defect) -> String {
     match defect {
         Defect::ExpiredContext { not_after, .. } => format!("it {}", expired(not_after.as_secs())),
         Defect::NotValidYetContext { not_before, .. } => format!("it {}", not_yet_valid(not_before.as_secs())),
-        Defect::UnknownIssuer | Defect::BadSignature => format!(
+        Defect::BadSignature => format!(
+            "{defect}: no trusted CA has signed it, or its CA has an RSA key below 2048 bits; give both sides the same \
+             CA file, and {KEY_TYPES}"
+        ),
+        Defect::UnknownIssuer => format!(
             "{defect}: no trusted CA has signed it; give both sides the same CA file, and put any intermediate \
              certificates after the certificate"
         ),
@@ -54,9 +62,9 @@ pub(super) fn of_certificate(defect: &Defect) -> String {
         Defect::InvalidPurpose | Defect::InvalidPurposeContext { .. } => {
             format!("{defect}; a client needs the usage clientAuth, and a node or PD member also serverAuth")
         }
-        Defect::UnsupportedSignatureAlgorithmContext { .. }
-        | Defect::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
-            format!("it or its CA uses an unsupported algorithm, such as P-521 or SHA-1; {KEY_TYPES}")
+        Defect::UnsupportedSignatureAlgorithmContext { signature_algorithm_id, .. }
+        | Defect::UnsupportedSignatureAlgorithmForPublicKeyContext { signature_algorithm_id, .. } => {
+            of_signature(signature_algorithm_id)
         }
         // rustls does not export the type of these errors.
         Defect::Other(reason) => match reason.to_string().as_str() {
@@ -68,6 +76,38 @@ pub(super) fn of_certificate(defect: &Defect) -> String {
     }
 }
 
+fn of_signature(algorithm: &[u8]) -> String {
+    let is = |oid: ObjectIdentifier| contains(algorithm, oid.as_bytes());
+    let (what, remedy) = if is(oids::ECDSA_WITH_SHA_512) {
+        ("ECDSA and SHA-512", "sign with SHA-256 or SHA-384, and not with a P-521 key")
+    } else if is(oids::ID_RSASSA_PSS) {
+        ("this form of RSA-PSS", "sign with an ordinary RSA key, and `-sigopt rsa_pss_saltlen:digest`")
+    } else if is(oids::SHA_1_WITH_RSA_ENCRYPTION) || is(ECDSA_WITH_SHA_1) {
+        ("SHA-1", "sign with SHA-256 or SHA-384")
+    } else {
+        return format!(
+            "it or its CA uses an unsupported algorithm, such as P-521; sign with SHA-256, and {KEY_TYPES}"
+        );
+    };
+    format!("it or an intermediate is signed with {what}, which is not supported; {remedy}")
+}
+
+/// Says what is wrong with a private key that rustls has refused.
+pub(super) fn of_key(der: &[u8]) -> String {
+    // Each curve, and the start of the optional field `publicKey` of RFC 5915.
+    let curves = [(oids::SECP_256_R_1, [0xA1, 0x44, 0x03, 0x42]), (oids::SECP_384_R_1, [0xA1, 0x64, 0x03, 0x62])];
+    if curves.iter().any(|(curve, public)| contains(der, curve.as_bytes()) && !contains(der, public)) {
+        return "the key lacks its uncompressed public part; add that with \
+                `openssl ec -conv_form uncompressed -in OLD -out NEW` of OpenSSL 3"
+            .into();
+    }
+    format!("the key is malformed or unsupported; {KEY_TYPES}")
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
 fn of_alert(alert: Alert) -> &'static str {
     match alert {
         Alert::CertificateExpired => {
@@ -75,7 +115,7 @@ fn of_alert(alert: Alert) -> &'static str {
         }
         Alert::UnknownCA => "the peer does not trust the CA of this side's certificate; give both the same CA file",
         Alert::DecryptError => {
-            "the peer cannot verify this side's certificate; give both the same CA file, and avoid P-521 and SHA-1"
+            "the peer cannot verify this side's certificate; give both the same CA file, and read the peer's log"
         }
         Alert::BadCertificate => {
             "the peer refuses this side's certificate; check that it names the host to which the peer connects, and \

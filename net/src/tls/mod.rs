@@ -20,11 +20,12 @@ mod certificate;
 mod common_name;
 mod config;
 mod explain;
+mod fitness;
+mod pem;
 mod reload;
 mod stream;
 
 pub use certificate::{CertificateInfo, Expiry};
-pub use common_name::user_of_certificate;
 pub(crate) use config::Alpn;
 pub use config::{TlsConfig, TlsError};
 pub use reload::{Reload, ReloadCounts, TLS_RELOAD_METRICS, Tls};

@@ -2,6 +2,7 @@
 
 use super::certificate::Expiry;
 use super::config::{Alpn, RustlsConfigs, TlsConfig, TlsError};
+use super::fitness::{Flaw, Flaws, ServerIdentity, host_of};
 use base::metrics::Samples;
 use executor::Class;
 use rustls::{ClientConfig, ServerConfig};
@@ -24,6 +25,8 @@ pub struct Tls(Arc<Shared>);
 
 struct Shared {
     config: TlsConfig,
+    /// `None` in a tool.
+    identity: Mutex<Option<ServerIdentity>>,
     /// Locked only to clone or swap the configurations.
     current: Mutex<RustlsConfigs>,
     /// Locked for the duration of a file check.
@@ -98,6 +101,7 @@ impl Tls {
         let versions = Mutex::new(SeenVersions { loaded, invalid: None, retry_at: None });
         let shared = Shared {
             config,
+            identity: Mutex::default(),
             current,
             versions,
             next_check: AtomicU64::new(0),
@@ -130,12 +134,13 @@ impl Tls {
         if versions.invalid == Some(seen) && versions.retry_at.is_none_or(|at| executor::unix_time().seconds() < at) {
             return Reload::Unchanged;
         }
-        match self.0.config.build_configs().and_then(|configs| self.refuse_distrusted(configs)) {
+        match self.0.config.build_configs().and_then(|configs| self.refuse_new_flaws(configs)) {
             Ok(configs) => {
                 *lock(&self.0.current) = configs;
                 *versions = SeenVersions { loaded: seen, invalid: None, retry_at: None };
                 self.0.swapped_total.fetch_add(1, Ordering::Relaxed);
                 tracing::info!(certificate = %self.0.config.cert_path.display(), "reloaded the TLS certificates");
+                self.log_warnings();
                 Reload::Swapped
             }
             Err(error) => {
@@ -149,10 +154,47 @@ impl Tls {
         }
     }
 
-    /// A certificate that the CA file accepts is not replaced by one that it refuses.
-    fn refuse_distrusted(&self, new: RustlsConfigs) -> Result<RustlsConfigs, TlsError> {
-        match new.distrust.as_ref().filter(|_| lock(&self.0.current).distrust.is_none()) {
-            Some(why) => Err(TlsError::invalid(&self.0.config.cert_path, format!("peers would refuse it: {why}"))),
+    /// Makes these the certificates of a node or a PD member. With authorization, `nodes` has the names that it may have.
+    pub fn serve_as(&self, nodes: &[String]) {
+        lock(&self.0.identity).get_or_insert_default().nodes = nodes.to_vec();
+    }
+
+    /// Adds the addresses or URLs that a server advertises, and logs its [warnings](Self::warnings).
+    pub fn advertise(&self, addresses: &[&str]) {
+        let hosts = addresses.iter().map(|address| host_of(address).to_owned());
+        lock(&self.0.identity).get_or_insert_default().hosts.extend(hosts);
+        self.log_warnings();
+    }
+
+    /// Describes why peers with the same settings would refuse the current certificate, and what the files skip.
+    pub fn warnings(&self) -> Vec<String> {
+        self.current_flaws().into_values().collect()
+    }
+
+    fn log_warnings(&self) {
+        for reason in self.warnings() {
+            tracing::warn!(%reason, "TLS connections may fail");
+        }
+    }
+
+    fn current_flaws(&self) -> Flaws {
+        let current = lock(&self.0.current).clone();
+        self.flaws(&current)
+    }
+
+    fn flaws(&self, configs: &RustlsConfigs) -> Flaws {
+        let mut flaws = configs.flaws.clone();
+        match &*lock(&self.0.identity) {
+            Some(identity) => flaws.extend(identity.flaws(&self.0.config, &configs.certificate)),
+            None => drop(flaws.remove(&Flaw::NoServerUsage)),
+        }
+        flaws
+    }
+
+    fn refuse_new_flaws(&self, new: RustlsConfigs) -> Result<RustlsConfigs, TlsError> {
+        let known = self.current_flaws();
+        match self.flaws(&new).into_iter().find(|(flaw, _)| !known.contains_key(flaw)) {
+            Some((_, why)) => Err(TlsError::Unfit(why)),
             None => Ok(new),
         }
     }

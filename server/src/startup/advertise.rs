@@ -22,6 +22,7 @@ pub(super) async fn addresses(
         tracing::warn!(address, "a wildcard address cannot be advertised; set --advertise-addr if this one is wrong");
     }
     let status_address = status_address(&config.advertise_status, status, &address);
+    config.server.tls.iter().for_each(|tls| tls.advertise(&[&address, &status_address]));
     Ok((address, status_address))
 }
 
