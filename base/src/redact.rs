@@ -19,6 +19,8 @@ const DATA_WORDS: [&str; 8] = ["key", "keys", "value", "values", "prefix", "prim
 const ID_WORDS: [&str; 7] = ["stores", "regions", "peers", "voters", "learners", "members", "files"];
 /// Fields that hold the operator's own settings, or IDs and hashes in a form that data could have.
 const PLAIN_FIELDS: [&str; 9] = ["path", "dir", "certificate", "address", "sources", "failed", "alive", "own", "other"];
+/// Precedes the ID of a master key, which is a setting but has the form of data.
+const KMS_KEY: &str = "KMS key `";
 /// The digits of `u64::MAX`.
 const DECIMAL_DIGITS_MAX: usize = 20;
 
@@ -95,6 +97,11 @@ pub fn text(mode: Mode, message: &str) -> String {
 fn scan<'a>(mode: Mode, mut last_word: &'a str, mut rest: &'a str) -> String {
     let (mut out, mut follows_word) = (String::with_capacity(rest.len()), false);
     while let Some(first) = rest.chars().next() {
+        if let Some((id, after)) = rest.strip_prefix(KMS_KEY).and_then(|rest| rest.split_once('`')) {
+            out.extend([KMS_KEY, id, "`"]);
+            (rest, last_word) = (after, "");
+            continue;
+        }
         let word = &rest[..rest.find(|c: char| !c.is_ascii_alphanumeric()).unwrap_or(rest.len())];
         let follows = |words: &[&str]| words.iter().any(|word| word.eq_ignore_ascii_case(last_word));
         let found = match first {
@@ -226,6 +233,7 @@ mod tests {
         for message in [
             "the store's disks of stores [1, 4] are full; it can't add a key because of `log.level`",
             "transaction 449581234567890123 of region 1024 at 127.0.0.1:20160 in a dead decade",
+            "Decrypt with the KMS key `1234abcd-12ab-34cd-56ef-1234567890ab` failed",
             "IO error: No space left on device: While appending to file: /data/engine/000012.sst [JOB 3] []",
         ] {
             assert_eq!(text(Mode::On, message), message);

@@ -80,23 +80,63 @@ impl From<KmsError> for Error {
 impl KmsConfig {
     /// Returns a new AES-256 key, and its ciphertext under the KMS key. Blocks for up to 30 s.
     pub fn generate_data_key(&self) -> Result<([u8; 32], Vec<u8>), KmsError> {
-        let response = self.call("GenerateDataKey", json!({ "KeyId": self.key_id, "KeySpec": "AES_256" }))?;
+        let response = self.generate()?;
         let key = binary(&response, "Plaintext")?.try_into().map_err(|_| malformed())?;
         Ok((key, binary(&response, "CiphertextBlob")?))
     }
 
-    /// Recovers a key of [`generate_data_key`](Self::generate_data_key). Blocks for up to 30 s.
+    /// Recovers a key of [`generate_data_key`](Self::generate_data_key). Blocks for up to 60 s.
     pub fn decrypt(&self, ciphertext: &[u8]) -> Result<[u8; 32], KmsError> {
-        let request = json!({ "KeyId": self.key_id, "CiphertextBlob": BASE64.encode(ciphertext) });
+        self.recover(ciphertext).map(|(key, _)| key)
+    }
+
+    /// Like [`decrypt`](Self::decrypt), with one more call for an alias. Also returns whether the alias has moved since
+    /// the ciphertext was made.
+    pub fn decrypt_through_alias(&self, ciphertext: &[u8]) -> Result<([u8; 32], bool), KmsError> {
+        let (key, used) = self.recover(ciphertext)?;
+        // Some compatible servers accept a moved alias. GenerateDataKey shows its target, with no further permission.
+        let has_moved = used.is_none_or(|used| {
+            bare_id(&self.key_id).is_none() && self.generate().is_ok_and(|response| response["KeyId"] != used)
+        });
+        Ok((key, has_moved))
+    }
+
+    /// Returns the key, and the `KeyId` of the response unless KMS has refused the configured name.
+    ///
+    /// A ciphertext identifies its KMS key, so a request without a key reaches the alias's former one. The alias is
+    /// tried first, because a policy may allow only the requests that name it.
+    fn recover(&self, ciphertext: &[u8]) -> Result<([u8; 32], Option<Value>), KmsError> {
+        let (blob, is_alias) = (BASE64.encode(ciphertext), bare_id(&self.key_id).is_none());
+        let refusal = match self.request_key(json!({ "KeyId": self.key_id, "CiphertextBlob": blob })) {
+            Err(refusal @ (KmsError::WrongKey(_) | KmsError::AccessDenied(_))) if is_alias => refusal,
+            outcome => return outcome.map(|(key, used)| (key, Some(used))),
+        };
+        match self.request_key(json!({ "CiphertextBlob": blob })) {
+            Ok((key, _)) => Ok((key, None)),
+            Err(error @ KmsError::Unreachable(_)) => Err(error),
+            Err(KmsError::KeyUnusable(why) | KmsError::AccessDenied(why)) if refusal.is_wrong_key() => {
+                Err(KmsError::WrongKey(format!("the alias now names another key, and its former key fails: {why}")))
+            }
+            Err(_) => Err(refusal),
+        }
+    }
+
+    fn generate(&self) -> Result<Value, KmsError> {
+        self.call("GenerateDataKey", json!({ "KeyId": self.key_id, "KeySpec": "AES_256" }))
+    }
+
+    fn request_key(&self, request: Value) -> Result<([u8; 32], Value), KmsError> {
         let response = self.call("Decrypt", request)?;
         // Some compatible servers ignore the key of the request, and use the one that the ciphertext names.
         if let (Some(asked), Some(used)) = (bare_id(&self.key_id), response["KeyId"].as_str().and_then(bare_id))
             && asked != used
         {
-            return Err(KmsError::WrongKey(format!("the ciphertext was made by `{used}`, not by `{asked}`")));
+            let why = format!("the ciphertext was made by the KMS key `{used}`, not by the KMS key `{asked}`");
+            return Err(KmsError::WrongKey(why));
         }
         let key = binary(&response, "Plaintext")?.try_into();
-        key.map_err(|_| KmsError::WrongKey("the ciphertext does not hold an AES-256 key".into()))
+        let key = key.map_err(|_| KmsError::WrongKey("the ciphertext does not hold an AES-256 key".into()))?;
+        Ok((key, response["KeyId"].clone()))
     }
 
     fn call(&self, action: &str, body: Value) -> Result<Value, KmsError> {
@@ -158,7 +198,7 @@ impl KmsConfig {
         let code = body["__type"].as_str().and_then(|name| name.rsplit('#').next());
         let code = code.filter(|code| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()));
         let cause = code.map_or_else(|| status.to_string(), str::to_owned);
-        let with = |remedy: &str| format!("{action} with the key `{}` failed with {cause}; {remedy}", self.key_id);
+        let with = |remedy: &str| format!("{action} with the KMS key `{}` failed with {cause}; {remedy}", self.key_id);
         match (code.unwrap_or_default().trim_end_matches("Exception"), status.as_u16()) {
             ("IncorrectKey" | "InvalidCiphertext", _) => {
                 KmsError::WrongKey(with("use the key that encrypted the data"))

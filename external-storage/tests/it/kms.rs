@@ -52,6 +52,20 @@ fn calls_are_signed_and_retried_while_kms_is_busy() {
 }
 
 #[test]
+fn a_moved_alias_decrypts_with_its_former_key() {
+    let (moved, grant) = (refusal(400, "IncorrectKeyException"), (200, GRANT.to_owned()));
+    let (kms, server) =
+        serve(vec![grant.clone(), grant.clone(), moved.clone(), grant, moved, refusal(400, "DisabledException")]);
+    let kms = KmsConfig { key_id: "alias/basalt".into(), ..kms };
+    assert_eq!(kms.decrypt_through_alias(b"abc"), Ok(([0; 32], false)));
+    assert_eq!(kms.decrypt_through_alias(b"abc"), Ok(([0; 32], true)));
+    let error = kms.decrypt(b"abc").expect_err("disabled").to_string();
+    assert!(error.contains("its former key") && error.contains("enable the key"), "{error}");
+    let requests = server.join().expect("no panic");
+    assert!(requests[2].contains("alias/basalt") && !requests[3].contains("KeyId"));
+}
+
+#[test]
 fn an_error_names_its_cause_and_no_credentials() {
     let cases = [
         (vec![refusal(400, "IncorrectKeyException")], "the KMS key is wrong"),
