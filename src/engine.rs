@@ -1,11 +1,12 @@
 //! Opens the RocksDB instances of a node's shards with the configured options.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use base::ShardId;
-use encryption::{Usage, UsageScanner};
+use encryption::{KeyId, Usage, UsageScanner};
 use engine::rocks::{BlockCache, Compression, RocksEngine, RocksOptions};
 use engine::{DiskBudget, Engine, RawFormat, TtlFilter};
 use server::EngineSource;
@@ -33,6 +34,9 @@ impl EngineSource for RocksSource {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .scan(data_dir, |path| server::has_user_data(data_dir, path))
+    }
+    fn keys_of_files(&self, data_dir: &Path) -> std::io::Result<BTreeSet<KeyId>> {
+        encryption::keys_of_files(data_dir, |path| server::may_be_encrypted(data_dir, path))
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);

@@ -19,6 +19,8 @@ pub enum KeyError {
     NoMasterKey { dir: PathBuf },
     #[error("security.encryption.master-key is unusable: {0}")]
     MasterKey(String),
+    #[error("security.encryption.previous-master-key is unusable, and master-key has not encrypted the data keys: {0}")]
+    PreviousMasterKey(String),
     #[error(
         "failed to decrypt the data keys of {}: {reasons}; configure the master key of the last start as master-key or \
          previous-master-key, and both keys after an interrupted rotation",
@@ -51,7 +53,7 @@ pub enum KeyError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecryptError {
     /// The data is intact, and must not be repaired or discarded.
-    #[error("data key ID {0} is not in data-keys; restore the newest data-keys of this directory")]
+    #[error("data key ID {0} is not in data-keys; restore data-keys and the data from the same copy of this directory")]
     UnknownKey(KeyId),
     /// The header or the trailer is damaged.
     #[error("the encryption header is corrupt")]

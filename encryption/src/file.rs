@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use crate::data_key::{Descriptor, key_id};
-use crate::{DecryptError, Encryption, KeyId, Keystream};
+use crate::{DecryptError, Encryption, KeyHold, KeyId, Keystream};
 
 /// The size of the header.
 pub const HEADER_BYTES: u64 = 4096;
@@ -35,7 +35,7 @@ fn parse_header(start: &[u8]) -> Result<Option<&Descriptor>, DecryptError> {
 }
 
 /// Returns the key of a file that starts with these bytes, or `None` if it is plain text.
-pub(crate) fn key_of(start: &[u8]) -> Result<Option<KeyId>, DecryptError> {
+pub fn key_of(start: &[u8]) -> Result<Option<KeyId>, DecryptError> {
     Ok(parse_header(start)?.map(key_id))
 }
 
@@ -63,12 +63,18 @@ impl Encryption {
         parse_header(start)?.map(|descriptor| self.keystream(descriptor)).transpose()
     }
 
-    /// Returns the stored form of a whole file.
-    pub fn encrypt_file(&self, plain: &[u8]) -> Vec<u8> {
-        let Some((mut stored, keystream)) = self.start_file() else { return plain.to_vec() };
+    /// Returns whether a file that starts with these bytes must be rewritten: it is plain text although new files are
+    /// encrypted, or its key is retired.
+    pub fn is_outdated_file(&self, start: &[u8]) -> bool {
+        key_of(start).is_ok_and(|key| self.is_outdated(key))
+    }
+
+    /// Returns the stored form of a whole file, and a hold that must last until the file is in place.
+    pub fn encrypt_file(&self, plain: &[u8]) -> (Vec<u8>, Option<KeyHold>) {
+        let Some((mut stored, keystream)) = self.start_file() else { return (plain.to_vec(), None) };
         stored.extend_from_slice(plain);
         keystream.apply(0, &mut stored[HEADER_BYTES as usize..]);
-        stored
+        (stored, Some(keystream.into_hold()))
     }
 
     /// Returns the plain text of a whole file, which may be plain text already.
@@ -101,9 +107,9 @@ impl FileReader {
         Ok(FileReader { keystream: encryption.file_keystream(&read_start(&file)?)?, file })
     }
 
-    /// Returns whether the file is encrypted.
-    pub fn is_encrypted(&self) -> bool {
-        self.keystream.is_some()
+    /// See [`Encryption::is_outdated_file`].
+    pub fn is_outdated(&self, encryption: &Encryption) -> bool {
+        encryption.is_outdated(self.keystream.as_ref().map(|keystream| key_id(&keystream.descriptor())))
     }
 
     /// Returns the length.

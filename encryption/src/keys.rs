@@ -1,10 +1,11 @@
 //! The handle to a directory's data keys, which all threads of a process share.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use crate::data_key::{DataKey, Descriptor, key_id};
-use crate::{DecryptError, KeyInfo, Keystream, MasterKey, Method, WrappingKey};
+use crate::{DecryptError, KeyHold, KeyId, KeyInfo, Keystream, MasterKey, Method, WrappingKey};
 
 /// The settings under `security.encryption`.
 #[derive(Clone, Debug)]
@@ -13,6 +14,8 @@ pub struct Settings {
     pub method: Method,
     /// The age at which a data key is replaced.
     pub rotation_period: Duration,
+    /// A start retires the data keys that were created up to this Unix time, unless the method is plain text.
+    pub retire_until_s: Option<u64>,
     /// The key that encrypts the data keys.
     pub master_key: Arc<dyn MasterKey>,
     /// The key that is tried if `master_key` fails to decrypt them.
@@ -29,12 +32,16 @@ pub struct Encryption(pub(crate) Option<Arc<Shared>>);
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     state: RwLock<State>,
+    /// Serializes rotations and removals.
+    pub(crate) changing: futures_util::lock::Mutex<()>,
 }
 
 #[derive(Clone, Default)]
 pub(crate) struct State {
     /// Oldest first. The last one encrypts new data.
     pub(crate) keys: Vec<Arc<DataKey>>,
+    /// Those of `keys` whose data must be rewritten.
+    pub(crate) retired: Vec<KeyId>,
     /// The wrapping key of the stored keys, if it comes from the current master key.
     pub(crate) wrapping: Option<WrappingKey>,
     /// A key file is missing, corrupt or outdated.
@@ -54,17 +61,25 @@ impl Shared {
 impl Encryption {
     /// Returns a handle without keys.
     pub fn new(settings: Settings) -> Encryption {
-        Encryption(Some(Arc::new(Shared { settings, state: RwLock::default() })))
+        Encryption(Some(Arc::new(Shared { settings, state: RwLock::default(), changing: Default::default() })))
     }
 
     /// Returns a handle that has these keys, and encrypts with a new one that is never stored. It suits data that ends
     /// with the process.
     pub fn with_temporary_key(&self, method: Method) -> Encryption {
         let master_key = Arc::new(WrappingKey { secret: crate::random::bytes(), kms_ciphertext: Vec::new() });
-        let settings = Settings { method, rotation_period: Duration::MAX, master_key, previous_master_key: None };
+        let settings = Settings {
+            method,
+            rotation_period: Duration::MAX,
+            retire_until_s: None,
+            master_key,
+            previous_master_key: None,
+        };
         let mut state = self.0.as_ref().map(|shared| shared.state().clone()).unwrap_or_default();
-        state.keys.extend(DataKey::generate(method));
-        Encryption(Some(Arc::new(Shared { settings, state: RwLock::new(state) })))
+        // Each handle has its own holds.
+        let copies = state.keys.iter().filter_map(|key| DataKey::new(key.info, key.secret.clone()));
+        state.keys = copies.chain(DataKey::generate(method)).collect();
+        Encryption(Some(Arc::new(Shared { settings, state: RwLock::new(state), changing: Default::default() })))
     }
 
     /// Returns the configured method.
@@ -87,6 +102,21 @@ impl Encryption {
         self.0.iter().flat_map(|shared| Vec::from_iter(shared.state().keys.iter().map(|key| key.info))).collect()
     }
 
+    /// Returns the retired keys that have not been removed yet.
+    pub fn retired_keys(&self) -> Vec<KeyId> {
+        self.0.iter().flat_map(|shared| shared.state().retired.clone()).collect()
+    }
+
+    /// Returns whether data under `key` must be rewritten: it is plain text (`None`), or its key is retired.
+    pub(crate) fn is_outdated(&self, key: Option<KeyId>) -> bool {
+        self.is_enabled() && key.is_none_or(|id| self.retired_keys().contains(&id))
+    }
+
+    /// Holds all present keys. Call it before the first [removal](Self::remove_unused_keys).
+    pub fn hold_all(&self) -> Vec<KeyHold> {
+        self.0.iter().flat_map(|shared| shared.state().keys.clone()).map(KeyHold).collect()
+    }
+
     /// Returns whether both are handles to the same keys.
     pub fn is_same(&self, other: &Encryption) -> bool {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)
@@ -102,6 +132,8 @@ impl Encryption {
     pub(crate) fn keystream(&self, descriptor: &Descriptor) -> Result<Keystream, DecryptError> {
         let id = key_id(descriptor);
         let key = self.0.as_ref().and_then(|shared| shared.state().keys.iter().rfind(|key| key.info.id == id).cloned());
-        key.map(|key| Keystream::with_iv_of(key, descriptor)).ok_or(DecryptError::UnknownKey(id))
+        let key = key.ok_or(DecryptError::UnknownKey(id))?;
+        key.was_looked_up.store(true, Ordering::SeqCst);
+        Ok(Keystream::with_iv_of(key, descriptor))
     }
 }

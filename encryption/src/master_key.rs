@@ -20,14 +20,32 @@ pub struct WrappingKey {
     pub kms_ciphertext: Vec<u8>,
 }
 
+/// The secret of a stored wrapping key.
+pub struct RecoveredKey {
+    /// It may be wrong.
+    pub secret: [u8; 32],
+    /// The master key's name now stands for another key, under which the data keys must be stored again.
+    pub is_superseded: bool,
+}
+
+/// Why a master key does not decrypt the data keys.
+#[derive(Debug)]
+pub enum RecoverError {
+    /// Another key has encrypted them.
+    Wrong(String),
+    /// The key cannot be read or reached, and may well be the right one.
+    Unusable(String),
+}
+
 /// A source of wrapping keys. Its methods block, and their errors say what has failed.
 pub trait MasterKey: Debug + Send + Sync + RefUnwindSafe {
     /// Returns a key for encrypting.
     fn wrapping_key(&self) -> Result<WrappingKey, String>;
 
-    /// Returns the secret of the wrapping key that has this `kms_ciphertext`. It may be wrong.
-    fn recover(&self, _kms_ciphertext: &[u8]) -> Result<[u8; 32], String> {
-        self.wrapping_key().map(|key| key.secret)
+    /// Returns the secret of the wrapping key that has this `kms_ciphertext`.
+    fn recover(&self, _kms_ciphertext: &[u8]) -> Result<RecoveredKey, RecoverError> {
+        let secret = self.wrapping_key().map_err(RecoverError::Unusable)?.secret;
+        Ok(RecoveredKey { secret, is_superseded: false })
     }
 }
 

@@ -17,7 +17,10 @@ use executor::Class;
 use crate::data_key::DataKey;
 use crate::key_file::{FORMAT, KeyFile};
 use crate::keys::{Shared, State};
-use crate::{Encryption, KEY_FILES, KeyError, KeyId, MasterKey, Method, WrappingKey};
+use crate::master_key::RecoverError::{Unusable, Wrong};
+use crate::{
+    Encryption, KEY_FILES, KeyError, KeyId, MasterKey, Method, RecoverError, RecoveredKey, Settings, WrappingKey,
+};
 
 /// The file with the ID of the last data key that may be in use.
 const NEWEST_KEY_FILE: &str = "newest-key-id";
@@ -48,25 +51,18 @@ impl Encryption {
         files.dedup();
         let mut has_previous_key = false;
         for file in &files {
-            let wrong = |reasons| KeyError::WrongMasterKey { dir: dir.to_owned(), reasons };
-            let keys = match (decrypt(&settings.master_key, file).await, &settings.previous_master_key) {
-                (Ok((wrapping, keys)), _) => {
-                    state.wrapping = Some(wrapping);
-                    keys
-                }
-                (Err(why), None) => return Err(wrong(format!("master-key: {why}"))),
-                (Err(why), Some(previous)) => {
-                    has_previous_key = true;
-                    let both = |second| wrong(format!("master-key: {why}; previous-master-key: {second}"));
-                    decrypt(previous, file).await.map_err(both)?.1
-                }
-            };
-            for key in keys {
-                if !state.keys.iter().any(|known| known.info.id == key.info.id) {
-                    state.keys.push(key);
-                }
-            }
+            let (wrapping, mut keys) = decrypt_with_either(settings, dir, file).await?;
+            has_previous_key |= wrapping.is_none();
+            state.wrapping = wrapping;
+            let has = |id| state.keys.iter().any(|known| known.info.id == id);
+            keys.retain(|key| !has(key.info.id));
+            // An outdated copy has keys that were removed since. None of them may encrypt again.
+            let at = if newest.is_some_and(has) { 0 } else { state.keys.len() };
+            state.keys.splice(at..at, keys);
         }
+        let until_s = settings.retire_until_s.filter(|_| settings.method != Method::Plaintext);
+        let retired = state.keys.iter().filter(|key| Some(key.info.created_at_s) <= until_s);
+        state.retired = retired.map(|key| key.info.id).collect();
         if let Some(id) = newest.filter(|id| !state.keys.iter().any(|key| key.info.id == *id)) {
             return Err(KeyError::Outdated { dir: dir.to_owned(), id });
         }
@@ -76,8 +72,10 @@ impl Encryption {
         Ok(())
     }
 
-    /// Stores what the settings require before new data is written: a key for a new method, all keys under a new
-    /// master key, or a damaged file. A new master key also gets a new data key, which no copy of the old files reveals.
+    /// Stores what the settings require before new data is written: a key for a new method or in place of a retired one,
+    /// all keys under a new master key, or a damaged file.
+    ///
+    /// A new master key also gets a new data key, which no copy of the old files reveals.
     ///
     /// A key that is merely old stays until [`rotate_periodically`](Self::rotate_periodically) runs, so that a full disk
     /// does not fail the start.
@@ -88,11 +86,15 @@ impl Encryption {
         let Some(shared) = &self.0 else { return Ok(()) };
         let (method, state) = (shared.settings.method, shared.state().clone());
         let last_method = state.keys.last().map(|key| key.info.method);
+        let is_retired = state.keys.last().is_some_and(|key| state.retired.contains(&key.info.id));
+        if !state.retired.is_empty() {
+            base::rare::reached("data key retired");
+        }
         if state.wrapping.is_none() {
             // Encryption may be turned on again, and then continues with the last key.
             add_key(shared, dir, last_method.filter(|_| method == Method::Plaintext).unwrap_or(method)).await?;
-            tracing::info!("encrypted the data keys with the new master key; previous-master-key is now unused");
-        } else if method != Method::Plaintext && last_method != Some(method) {
+            tracing::info!("encrypted the data keys with the new master key; the previous one is now unused");
+        } else if method != Method::Plaintext && (last_method != Some(method) || is_retired) {
             add_key(shared, dir, method).await?;
         } else if state.needs_repair {
             store(shared, dir, state).await?;
@@ -150,12 +152,34 @@ fn encode_id(KeyId(id): KeyId) -> Vec<u8> {
     [&id.to_le_bytes()[..], &crc32c::crc32c(&id.to_le_bytes()).to_le_bytes()].concat()
 }
 
-/// Returns the file's wrapping key and its data keys.
-async fn decrypt(master_key: &Arc<dyn MasterKey>, file: &KeyFile) -> Result<(WrappingKey, Vec<Arc<DataKey>>), String> {
+/// A file's wrapping key, unless that must be replaced, and its data keys.
+type Decrypted = (Option<WrappingKey>, Vec<Arc<DataKey>>);
+
+async fn decrypt_with_either(settings: &Settings, dir: &Path, file: &KeyFile) -> Result<Decrypted, KeyError> {
+    let first = match decrypt(&settings.master_key, file).await {
+        Ok(decrypted) => return Ok(decrypted),
+        Err(error) => error,
+    };
+    let second = match &settings.previous_master_key {
+        Some(previous) => Some(decrypt(previous, file).await),
+        None => None,
+    };
+    let wrong = |reasons| Err(KeyError::WrongMasterKey { dir: dir.to_owned(), reasons });
+    match (first, second) {
+        (_, Some(Ok((_, keys)))) => Ok((None, keys)),
+        (Unusable(why), _) => Err(KeyError::MasterKey(why)),
+        (Wrong(_), Some(Err(Unusable(why)))) => Err(KeyError::PreviousMasterKey(why)),
+        (Wrong(why), Some(Err(Wrong(second)))) => wrong(format!("master-key: {why}; previous-master-key: {second}")),
+        (Wrong(why), None) => wrong(format!("master-key: {why}")),
+    }
+}
+
+async fn decrypt(master_key: &Arc<dyn MasterKey>, file: &KeyFile) -> Result<Decrypted, RecoverError> {
     let (master_key, ciphertext) = (master_key.clone(), file.kms_ciphertext.clone());
-    let secret = executor::blocking(Class::Background, move || master_key.recover(&ciphertext)).await?;
-    let keys = file.decrypt(&secret).ok_or("another key has encrypted them")?;
-    Ok((WrappingKey { secret, kms_ciphertext: file.kms_ciphertext.clone() }, keys))
+    let RecoveredKey { secret, is_superseded } =
+        executor::blocking(Class::Background, move || master_key.recover(&ciphertext)).await?;
+    let keys = file.decrypt(&secret).ok_or_else(|| Wrong("another key has encrypted them".into()))?;
+    Ok(((!is_superseded).then(|| WrappingKey { secret, kms_ciphertext: file.kms_ciphertext.clone() }), keys))
 }
 
 async fn new_wrapping_key(master_key: &Arc<dyn MasterKey>) -> Result<WrappingKey, KeyError> {
@@ -164,6 +188,7 @@ async fn new_wrapping_key(master_key: &Arc<dyn MasterKey>) -> Result<WrappingKey
 }
 
 async fn add_key(shared: &Shared, dir: &Path, method: Method) -> Result<(), KeyError> {
+    let _changing = shared.changing.lock().await;
     let (mut state, key) = (shared.state().clone(), DataKey::generate(method).expect("the method encrypts"));
     let id = key.info.id;
     state.keys.push(key);
@@ -174,18 +199,20 @@ async fn add_key(shared: &Shared, dir: &Path, method: Method) -> Result<(), KeyE
 }
 
 /// Writes all three files, and only then makes `state` current.
-async fn store(shared: &Shared, dir: &Path, state: State) -> Result<(), KeyError> {
+pub(crate) async fn store(shared: &Shared, dir: &Path, state: State) -> Result<(), KeyError> {
     let wrapping = match state.wrapping {
         Some(wrapping) => wrapping,
         None => new_wrapping_key(&shared.settings.master_key).await?,
     };
     let bytes = KeyFile::encode(&state.keys, &wrapping);
     let newest = encode_id(state.keys.last().expect("only a directory with keys has key files").info.id);
-    for (name, bytes) in [(KEY_FILES[0], &bytes), (KEY_FILES[1], &bytes), (NEWEST_KEY_FILE, &newest)] {
+    // In between, the first file has all keys in their order, from which release 0.3.0 takes the newest.
+    let first = usize::from(state.keys.len() < shared.state().keys.len());
+    for (name, bytes) in [(KEY_FILES[first], &bytes), (KEY_FILES[1 - first], &bytes), (NEWEST_KEY_FILE, &newest)] {
         let path = dir.join(name);
         let written = executor::fs::write_atomic(&path, bytes).await;
         written.map_err(|error| KeyError::Io { action: "write", path, error })?;
     }
-    shared.set_state(State { keys: state.keys, wrapping: Some(wrapping), needs_repair: false });
+    shared.set_state(State { wrapping: Some(wrapping), needs_repair: false, ..state });
     Ok(())
 }

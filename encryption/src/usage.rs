@@ -1,6 +1,6 @@
 //! Sums the files of a directory tree by their data key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -61,4 +61,31 @@ impl UsageScanner {
         // A file with a corrupt header is not plain text, and has no known key.
         Ok(key.ok().map(|key| (version, key, metadata.len())))
     }
+}
+
+/// Returns the keys of the files below `dir` whose path `counts`. Unlike a [`UsageScanner`], it reads every header. It
+/// also syncs each directory, so that no power loss brings back a file that it has not seen. Blocks.
+///
+/// # Errors
+/// A directory or a header is unreadable or corrupt.
+pub fn keys_of_files(dir: &Path, counts: impl Fn(&Path) -> bool + Copy) -> io::Result<BTreeSet<KeyId>> {
+    let mut keys = BTreeSet::new();
+    for entry in fs::read_dir(dir)? {
+        let Some(path) = Some(entry?.path()).filter(|path| counts(path)) else { continue };
+        let found = fs::metadata(&path).and_then(|metadata| {
+            if metadata.is_dir() {
+                return keys_of_files(&path, counts);
+            }
+            // Closing RocksDB's empty lock file would release its lock.
+            let has_content = metadata.is_file() && metadata.len() > 0;
+            Ok(BTreeSet::from_iter(if has_content { key_of(&read_start(&File::open(&path)?)?)? } else { None }))
+        });
+        match found {
+            Ok(found) => keys.extend(found),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !path.is_symlink() => {}
+            Err(error) => return Err(io::Error::other(format!("{}: {error}", path.display()))),
+        }
+    }
+    File::open(dir)?.sync_all()?;
+    Ok(keys)
 }

@@ -296,9 +296,10 @@ impl Engine {
         dispatch!(self, engine => engine.rewrite_sst(sst, uses_zstd))
     }
 
-    /// Lists the live SSTs that are plain text although new ones are encrypted. Omits CFs with an unreadable SST. Blocks.
-    pub fn plain_ssts(&self) -> Vec<crate::SstUsage> {
-        dispatch!(self, engine => engine.plain_ssts())
+    /// Lists the live SSTs that are plain text although new ones are encrypted, or whose key is retired.
+    /// Omits CFs with an unreadable SST. Blocks.
+    pub fn ssts_to_encrypt(&self) -> Vec<crate::SstUsage> {
+        dispatch!(self, engine => engine.ssts_to_encrypt())
     }
 
     /// Lists the live SSTs. Blocks.

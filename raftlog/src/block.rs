@@ -8,7 +8,7 @@
 
 use base::ShardId;
 use bytes::Bytes;
-use encryption::{DecryptError, Encryption};
+use encryption::{DecryptError, Encryption, KeyHold};
 
 use super::COUNTER_MAX;
 
@@ -217,6 +217,15 @@ pub(crate) fn parse(shard: ShardId, unit: u32, bytes: &[u8]) -> Parsed {
 pub(crate) fn records(header: &Header, bytes: &[u8]) -> Option<Bytes> {
     let payload = bytes.get(HEADER..HEADER + body_len(header.length, header.escapes))?;
     unescape(Bytes::copy_from_slice(payload), header.length, header.escapes)
+}
+
+/// Holds the data key of a block that [`parse`] accepted.
+pub(crate) fn hold_key(header: &Header, bytes: &[u8], encryption: &Encryption) -> Option<KeyHold> {
+    match (header.is_encrypted, header.escapes) {
+        (false, _) => None,
+        (true, 0) => encryption.hold_record(bytes.get(HEADER..HEADER + header.length as usize)?),
+        (true, _) => encryption.hold_record(&records(header, bytes)?),
+    }
 }
 
 /// Returns the plain text of a block's stored records.

@@ -13,12 +13,13 @@
 //! - One write is in flight at a time. The format allows more: each block holds its predecessor's CRC and the highest
 //!   block sequence number that was durable when the block was written.
 //! - A file holds either plain or encrypted blocks. When encryption is turned on or off, the files of the other kind are
-//!   purged early, and deleted instead of reused.
+//!   purged early, and deleted instead of reused. So are all files at a start with a retired data key.
 //!
 //! The crate treats entries and lifecycle payloads as opaque. See docs/reference/formats.md for the format.
 
 mod block;
 mod disk;
+mod file_keys;
 mod index;
 mod open;
 mod purge;
@@ -203,7 +204,7 @@ impl<D: Disk> RaftLog<D> {
             return state.used_bytes() + state.free_bytes();
         }
         let files = state.segments.range(..state.foreign_below).map(|(_, segment)| segment).chain(&state.discard);
-        files.filter(|segment| segment.is_foreign).map(|segment| segment.file.len_bytes()).sum()
+        files.filter(|segment| segment.has_other_kind).map(|segment| segment.file.len_bytes()).sum()
     }
 
     /// Returns the size of the segment files in use.

@@ -9,11 +9,12 @@ use std::rc::Rc;
 
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
-use encryption::{DecryptError, Encryption};
+use encryption::{DecryptError, Encryption, KeyHold};
 use executor::AlignedBuf;
 
 use super::block::{self, Flags, Header, Parsed, UNIT};
 use super::disk::file_number;
+use super::file_keys::FileKeys;
 use super::record::{self, HardState, Lifecycle, LogEffect, LogEntry, Position, Record};
 use super::recover::{self, LinkedBlocks, ScannedBlock};
 use super::runs::BlockAddr;
@@ -137,7 +138,7 @@ impl<D: Disk> RaftLog<D> {
         config: LogConfig,
         engine: &EngineState,
     ) -> Result<(RaftLog<D>, Recovered), OpenError> {
-        let mut scanned = scan(&disk, shard, config.replay_cap_bytes, config.encryption.is_enabled()).await?;
+        let mut scanned = scan(&disk, shard, config.replay_cap_bytes, &config.encryption).await?;
         if let Some(ScannedBlock { header, .. }) = scanned.blocks.iter().find(|block| !block.header.is_valid()) {
             return Err(OpenError::Malformed { segment: header.segment, unit: header.unit });
         }
@@ -162,6 +163,8 @@ impl<D: Disk> RaftLog<D> {
             is_low_on_space: Cell::new(false),
         };
         if recovered.corruption.is_some() {
+            // The unreadable blocks may be restored, and their keys are unknown.
+            log.config.encryption.hold_all().iter().for_each(KeyHold::keep);
             log.state.borrow_mut().error = Some(LogError::Corrupt);
         } else {
             log.start_incarnation(&linked).await?;
@@ -245,9 +248,10 @@ async fn scan<D: Disk>(
     disk: &D,
     shard: ShardId,
     keep_bytes: u64,
-    encrypts: bool,
+    encryption: &Encryption,
 ) -> Result<Scanned<D::File>, OpenError> {
     let mut scanned = Scanned { files: Vec::new(), blocks: Vec::new(), replaying: None };
+    let (encrypts, has_retired_keys) = (encryption.is_enabled(), !encryption.retired_keys().is_empty());
     // Cached files, ordered by their newest segment. Spare files have only old blocks, or none.
     let (mut kept, mut kept_bytes, mut oldest) = (BTreeSet::new(), 0, 0);
     for name in disk.list().await? {
@@ -261,12 +265,22 @@ async fn scan<D: Disk>(
         let too_new = |version| OpenError::NewerFormat { file: name.clone(), version, known: block::VERSION };
         block::scan(shard, bytes.as_slice(), found).map_err(too_new)?;
         let headers = scanned.blocks.iter().rev().take_while(|block| block.file == at).map(|block| &block.header);
-        let is_foreign = match headers.clone().next() {
+        let is_written = || bytes.as_slice().chunks(UNIT).any(|unit| unit != [0; UNIT]);
+        let has_other_kind = match headers.clone().next() {
             Some(_) => headers.clone().any(|header| header.is_encrypted != encrypts),
             // The file is new, or its only write was torn.
-            None => encrypts && bytes.as_slice().chunks(UNIT).any(|unit| unit != [0; UNIT]),
+            None => encrypts && is_written(),
         };
-        scanned.files.push(ScannedFile { segment: Segment { name, file, is_foreign }, bytes: Some(bytes) });
+        // A retired key also decrypts the remains of torn and overwritten blocks.
+        let is_foreign = has_other_kind || (has_retired_keys && is_written());
+        let mut keys = FileKeys::default();
+        for header in headers.clone() {
+            if let Some(key) = block::hold_key(header, &bytes.as_slice()[header.unit as usize * UNIT..], encryption) {
+                keys.add(key, BlockAddr { segment: header.segment, unit: header.unit });
+            }
+        }
+        let segment = Segment { name, file, has_other_kind, is_foreign, keys };
+        scanned.files.push(ScannedFile { segment, bytes: Some(bytes) });
         oldest = headers.clone().map(|header| header.oldest).fold(oldest, u64::max);
         kept.insert((headers.map(|header| header.segment).max(), at));
         kept_bytes += scanned.files[at].segment.file.len_bytes();

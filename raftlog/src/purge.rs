@@ -248,10 +248,10 @@ impl<D: Disk> RaftLog<D> {
                 };
                 (excess, state.free.len() < spares)
             };
-            if let Some(segment) = excess {
-                let name = segment.name.clone();
-                drop(segment);
+            if let Some(super::write::Segment { name, file, keys, .. }) = excess {
+                drop(file);
                 self.disk.remove(&name).await.map_err(|error| self.fail(error))?;
+                keys.on_deleted();
             } else if missing {
                 match self.create_file(self.config.segment_bytes, FillRate::Throttled).await {
                     Ok(segment) => self.state.borrow_mut().free.push(segment),

@@ -9,10 +9,11 @@ use std::task::{Poll, Waker};
 
 use base::{Instant, PeerId, RegionId};
 use bytes::Bytes;
-use encryption::{Encryption, TRAILER_BYTES};
+use encryption::{Encryption, KeyHold, TRAILER_BYTES};
 use executor::{AlignedBuf, FillRate};
 
 use super::block::{self, Flags, Header, UNIT};
+use super::file_keys::FileKeys;
 use super::purge::is_full;
 use super::record::{self, LogEffect, LogEntry};
 use super::runs::BlockAddr;
@@ -33,8 +34,11 @@ pub struct CommitStats {
 pub(crate) struct Segment<F> {
     pub(crate) name: String,
     pub(crate) file: Rc<F>,
-    /// The file may hold plain text although new blocks are encrypted, or the reverse. It gets no new block.
+    /// The file may hold plain text although new blocks are encrypted, or the reverse.
+    pub(crate) has_other_kind: bool,
+    /// The file has the other kind of blocks, or may hold data under a retired key. It gets no new block.
     pub(crate) is_foreign: bool,
+    pub(crate) keys: FileKeys,
 }
 
 /// A block that still accepts records.
@@ -53,6 +57,8 @@ pub(crate) struct ClosedBlock {
     count: u32,
     event: u64,
     flags: Flags,
+    /// Passes to the file before the write.
+    key: Option<KeyHold>,
 }
 
 impl ClosedBlock {
@@ -254,13 +260,11 @@ impl<F> State<F> {
     }
 
     fn push_closed(&mut self, at: BlockAddr, mut records: Vec<u8>, count: u32, flags: Flags) {
-        if self.is_encrypted {
-            self.encryption.encrypt_record(&mut records);
-        }
+        let key = if self.is_encrypted { self.encryption.encrypt_record(&mut records) } else { None };
         let length = records.len() as u32;
         let escapes = block::escape(&mut records);
         let (payload, event) = (Bytes::from(records), self.index.last_event);
-        let closed = ClosedBlock { at, payload, length, escapes, count, event, flags };
+        let closed = ClosedBlock { at, payload, length, escapes, count, event, flags, key };
         self.tail.unit = at.unit + closed.units();
         self.closed.push_back(closed);
     }
@@ -318,9 +322,23 @@ impl<F: DiskFile> State<F> {
     fn plan(&mut self, shard: u32) -> (Vec<Write<F>>, usize, u64) {
         let ready = self.closed.iter().take_while(|block| self.segments.contains_key(&block.at.segment)).count();
         let later = self.closed.split_off(ready);
+        for block in &mut self.closed {
+            if let Some(key) = block.key.take() {
+                self.segments.get_mut(&block.at.segment).expect("the block is ready").keys.add(key, block.at);
+            }
+        }
         let writes = self.build(shard);
         self.closed.extend(later);
         (writes, ready, self.sequence)
+    }
+
+    /// Releases the keys of the old blocks that the first `count` closed blocks have durably overwritten.
+    fn release_overwritten_keys(&mut self, count: usize) {
+        for block in self.closed.iter().take(count) {
+            if let Some(segment) = self.segments.get_mut(&block.at.segment) {
+                segment.keys.on_written(block.at.segment, block.at.unit + block.units());
+            }
+        }
     }
 
     /// Encodes all closed blocks into one buffer per segment.
@@ -424,6 +442,9 @@ impl<D: Disk> RaftLog<D> {
         scopeguard::ScopeGuard::into_inner(failure);
         let mut state = self.state.borrow_mut();
         let (bytes, writes) = written.map_err(|error| state.fail(error.to_string()))?;
+        if state.is_encrypted {
+            state.release_overwritten_keys(blocks);
+        }
         let last = state.closed.drain(..blocks).next_back();
         let empty = last.as_ref().is_some_and(|block| block.length == 0);
         state.durable_segment = last.map_or(state.durable_segment, |block| block.at.segment);
@@ -483,7 +504,13 @@ impl<D: Disk> RaftLog<D> {
             super::disk::file_name(state.next_name - 1)
         };
         match self.disk.create(&name, bytes, rate).await {
-            Ok(file) => Ok(Segment { name, file: Rc::new(file), is_foreign: false }),
+            Ok(file) => Ok(Segment {
+                name,
+                file: Rc::new(file),
+                has_other_kind: false,
+                is_foreign: false,
+                keys: FileKeys::default(),
+            }),
             Err(error) => {
                 // Best effort: the next open also discards a partial file without blocks.
                 let _ = self.disk.remove(&name).await;

@@ -1,11 +1,13 @@
-//! A node's encryption at rest: loading its keys, and reporting how much is still plain text.
+//! A node's encryption at rest: loading and removing its keys, and reporting how much is still plain text.
 
+use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use base::metrics::{Samples, Value};
-use encryption::{Encryption, KeyError, Method};
+use encryption::{Encryption, KeyError, KeyId, Method};
 use executor::Class;
 use shard::CoreHost;
 
@@ -13,8 +15,11 @@ use crate::{Node, NodeError, NodeIdent};
 
 /// The shortest pause between two scans of the files.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The pause is also at least this many times as long as the last scan, which visits every SST.
+/// The pause is also at least this many times as long as the last scan, which visits every SST, up to a second
+/// for each GiB. A slow scan of few files has only waited for a busy machine.
 const SCAN_PAUSE_FACTOR: u32 = 200;
+/// The same after an attempt to remove keys, which is rare and mostly waits for syncs.
+const REMOVAL_PAUSE_FACTOR: u32 = 10;
 
 /// The state of encryption, as shown by `/status`.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
@@ -38,6 +43,9 @@ pub struct KeyReport {
     pub created_at_s: u64,
     /// The size of the files under this key, without the Raft logs.
     pub bytes: u64,
+    /// Whether its data is being rewritten.
+    #[serde(default)]
+    pub is_retired: bool,
 }
 
 base::metrics! {
@@ -45,6 +53,8 @@ base::metrics! {
         Gauge info["method"] "Always 1. The label is the method for new data."
             = Samples::labelled([([report.method.to_string()], 1)]);
         Gauge data_keys "Data keys of the node." = report.keys.len() as u64;
+        Gauge retired_data_keys "Retired data keys that some data of the node still needs."
+            = report.keys.iter().filter(|key| key.is_retired).count() as u64;
         Gauge plain_bytes "Bytes of files with user data in plain text. Absent on a node without data keys."
             = Samples(Vec::from_iter(report.plain_bytes.map(|bytes| (Vec::new(), Value::Integer(bytes)))));
     }
@@ -59,11 +69,11 @@ pub(crate) async fn load_keys(data_dir: &Path, encryption: &Encryption) -> Resul
     Ok(())
 }
 
-/// Rotates the data key and scans the files, until the node stops.
+/// Rotates the data key, scans the files and removes unused keys, until the node stops.
 pub(crate) async fn run(node: Arc<Node>) {
     let (encryption, dir) = (node.config.encryption(), &node.config.data_dir);
     let scan = async {
-        let mut has_warned = false;
+        let (mut has_warned, mut removal_fails) = (false, false);
         while encryption.has_keys() {
             let (started, source, dir) = (executor::now(), node.source.clone(), dir.clone());
             let usage = executor::blocking(Class::Background, move || source.encryption_usage(&dir)).await;
@@ -72,11 +82,35 @@ pub(crate) async fn run(node: Arc<Node>) {
             {
                 tracing::warn!(%error, "failed to sum the files by their data keys; the size of plain text is unknown");
             }
+            let seems_unused = |id: &KeyId| usage.as_ref().is_ok_and(|usage| !usage.contains_key(&Some(*id)));
+            let is_removal_due = encryption.unheld_keys().iter().any(seems_unused);
+            let gib = usage.as_ref().map_or(u64::MAX, |usage| usage.values().sum::<u64>() >> 30);
             *node.encryption_usage.lock().unwrap_or_else(PoisonError::into_inner) = usage.ok();
-            executor::sleep(SCAN_INTERVAL.max(executor::now().since(started) * SCAN_PAUSE_FACTOR)).await;
+            let mut pause =
+                (executor::now().since(started) * SCAN_PAUSE_FACTOR).min(Duration::from_secs(gib)).max(SCAN_INTERVAL);
+            if is_removal_due {
+                let removal = encryption.remove_unused_keys(&node.config.data_dir, async || keys_of_files(&node).await);
+                let failure = Box::pin(removal).await.err();
+                if let Some(error) = failure.as_ref().filter(|_| !removal_fails) {
+                    tracing::warn!(%error, "failed to remove unused data keys; they stay until an attempt succeeds");
+                }
+                removal_fails = failure.is_some();
+                pause = pause.max(executor::now().since(started) * REMOVAL_PAUSE_FACTOR);
+            }
+            executor::sleep(pause).await;
         }
     };
     futures_util::join!(encryption.clone().rotate_periodically(dir.clone()), scan);
+}
+
+/// Returns the keys of the state files, and of the files of the shards and imports.
+async fn keys_of_files(node: &Node) -> io::Result<BTreeSet<KeyId>> {
+    let (source, dir, mut keys) = (node.source.clone(), node.config.data_dir.clone(), BTreeSet::new());
+    for name in executor::fs::read_dir(&dir).await?.iter().filter(|name| name.ends_with(".json")) {
+        keys.extend(encryption::key_of(&executor::fs::read(dir.join(name)).await?)?);
+    }
+    keys.extend(executor::blocking(Class::Background, move || source.keys_of_files(&dir)).await?);
+    Ok(keys)
 }
 
 /// Combines the last scan with the Raft logs' plain text.
@@ -84,11 +118,13 @@ pub(crate) fn report(node: &Node, host: &CoreHost) -> EncryptionReport {
     let (encryption, usage) =
         (node.config.encryption(), node.encryption_usage.lock().unwrap_or_else(PoisonError::into_inner));
     let bytes = |key| usage.as_ref().map(|usage| usage.get(&key).copied().unwrap_or(0));
+    let retired = encryption.retired_keys();
     let describe = |key: encryption::KeyInfo| KeyReport {
         id: key.id.to_string(),
         method: key.method,
         created_at_s: key.created_at_s,
         bytes: bytes(Some(key.id)).unwrap_or(0),
+        is_retired: retired.contains(&key.id),
     };
     EncryptionReport {
         method: encryption.method(),
@@ -112,6 +148,14 @@ pub fn has_user_data(data_dir: &Path, path: &Path) -> bool {
                 || name.starts_with(crate::node::destroyed::FILE)
         }
     }
+}
+
+/// Returns whether `path` belongs to a shard or an import, whatever its name. A Raft log holds its keys itself.
+pub fn may_be_encrypted(data_dir: &Path, path: &Path) -> bool {
+    let top = path.strip_prefix(data_dir).ok().and_then(|path| path.iter().next()?.to_str()).unwrap_or_default();
+    (top == "import" || top.starts_with("shard-"))
+        && !path.ends_with("lost+found")
+        && path.extension().is_none_or(|extension| extension != "raftlog")
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub use config::{
 };
 pub use coordinator::balance::{BalancePolicy, MigrationPlan, RegionLoad};
 pub use core_main::run_core;
-pub use encryption::{EncryptionReport, KeyReport, has_user_data};
+pub use encryption::{EncryptionReport, KeyReport, has_user_data, may_be_encrypted};
 pub use error::{IdentError, NodeError};
 pub use gc::lock_scan::{ScanFailure, scan_locks};
 pub use ident::NodeIdent;

@@ -28,14 +28,16 @@ pub(super) async fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
     load_encrypted(path, &Encryption::default()).await
 }
 
-/// Like [`load`], for a file with user keys. Encrypts the file if it is from before encryption was turned on.
+/// Like [`load`], for a file with user keys. Encrypts the file again if it is plain text or its key is retired.
 pub(super) async fn load_encrypted<T: DeserializeOwned>(path: &Path, encryption: &Encryption) -> Option<T> {
     let loaded = async {
         let stored = executor::fs::read(path).await?;
-        if encryption.is_enabled() && !encryption::has_header(&stored) {
-            write(path, &stored, encryption).await;
+        let is_outdated = encryption.is_outdated_file(&stored);
+        let text = encryption.decrypt_file(stored)?;
+        if is_outdated {
+            write(path, &text, encryption).await;
         }
-        parse(&encryption.decrypt_file(stored)?)
+        parse(&text)
     };
     let loaded = loaded.await;
     if let Some(error) = loaded.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
@@ -56,7 +58,11 @@ pub(super) async fn save_encrypted(path: &Path, state: &impl Serialize, encrypti
 }
 
 async fn write(path: &Path, text: &[u8], encryption: &Encryption) -> bool {
-    let saved = executor::fs::write_atomic_owned(path, encryption.encrypt_file(text)).await;
+    let (stored, hold) = encryption.encrypt_file(text);
+    // The pool finishes a write even if this task is cancelled, so only its end releases the key.
+    let hold = std::mem::ManuallyDrop::new(hold);
+    let saved = executor::fs::write_atomic_owned(path, stored).await;
+    drop(std::mem::ManuallyDrop::into_inner(hold));
     if let Err(error) = &saved {
         tracing::warn!(%error, path = %path.display(), "failed to write a state file");
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use encryption::{Encryption, MasterKey, MasterKeyFile, Method, Settings, WrappingKey};
+use encryption::{Encryption, MasterKey, MasterKeyFile, Method, RecoverError, RecoveredKey, Settings, WrappingKey};
 use external_storage::KmsConfig;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -115,11 +115,15 @@ impl MasterKey for KmsKey {
         Ok(WrappingKey { secret, kms_ciphertext })
     }
 
-    fn recover(&self, kms_ciphertext: &[u8]) -> Result<[u8; 32], String> {
+    fn recover(&self, kms_ciphertext: &[u8]) -> Result<RecoveredKey, RecoverError> {
         if kms_ciphertext.is_empty() {
-            return Err("a key in a file has encrypted them, not one in a KMS".into());
+            return Err(RecoverError::Wrong("a key in a file has encrypted them, not one in a KMS".into()));
         }
-        self.0.decrypt(kms_ciphertext).map_err(|error| error.to_string())
+        match self.0.decrypt_through_alias(kms_ciphertext) {
+            Ok((secret, is_superseded)) => Ok(RecoveredKey { secret, is_superseded }),
+            Err(error) if error.is_wrong_key() => Err(RecoverError::Wrong(error.to_string())),
+            Err(error) => Err(RecoverError::Unusable(error.to_string())),
+        }
     }
 }
 
@@ -169,6 +173,7 @@ impl Config {
     pub fn encryption(&self) -> Result<Encryption> {
         let [master_key, previous] = self.master_key_tables().map(MasterKeyTable::master_key);
         let (method, previous_master_key) = (self.data_encryption_method, previous?);
+        let retire_until_s = self.retire_until_s()?;
         let Some(master_key) = master_key? else {
             if method != Method::Plaintext {
                 bail!(
@@ -185,7 +190,26 @@ impl Config {
         let rotation_period =
             parse_duration(&self.data_key_rotation_period).with_context(|| format!("invalid {key}"))?;
         ensure!(rotation_period >= Duration::from_secs(1), "{key} must be at least 1s");
-        Ok(Encryption::new(Settings { method, rotation_period, master_key, previous_master_key }))
+        Ok(Encryption::new(Settings { method, rotation_period, retire_until_s, master_key, previous_master_key }))
+    }
+
+    fn retire_until_s(&self) -> Result<Option<u64>> {
+        let (key, text) = (format!("{SECTION}.retire-data-keys-before"), &self.retire_data_keys_before);
+        if text.is_empty() {
+            return Ok(None);
+        }
+        let seconds = text.parse::<jiff::Timestamp>().ok().and_then(|time| u64::try_from(time.as_second()).ok());
+        let seconds =
+            seconds.with_context(|| format!("{key} must be a time with its offset, as `date -Is` prints it"))?;
+        ensure!(
+            seconds <= executor::unix_time().seconds(),
+            "{key} is in the future, so every start would rewrite all data; correct it, or the clock"
+        );
+        ensure!(
+            self.data_encryption_method != Method::Plaintext,
+            "{key} needs a data-encryption-method other than plaintext"
+        );
+        Ok(Some(seconds))
     }
 
     /// Reads a master key that is in a file. A KMS is not contacted.

@@ -329,6 +329,9 @@ keys! {
     /// The age at which the data key for new data is replaced; at least 1 s.
     #[key("security.encryption.data-key-rotation-period", "string")]
     data_key_rotation_period: String = "7d".into(),
+    /// A past time, such as `"2026-01-31T09:30:00Z"`. All data under older data keys is rewritten with a new one.
+    #[key("security.encryption.retire-data-keys-before", "string")]
+    retire_data_keys_before: String = String::new(),
     /// Where the master key is: `file`, `kms`, or `plaintext` for none. A directory that was ever encrypted needs it.
     #[key("security.encryption.master-key.type", "choice")]
     master_key_type: MasterKeyType = MasterKeyType::Plaintext,

@@ -56,7 +56,12 @@ async fn member_report(cluster: &Cluster, address: &str) -> Result<Value> {
     let metrics = fetch(cluster, address, "/metrics").await?;
     let metrics = str::from_utf8(&metrics).context("its metrics are not text")?;
     let method = metrics.lines().find_map(|line| line.strip_prefix("pd_encryption_info{method=\"")?.split('"').next());
-    Ok(json!({ "method": method.unwrap_or("plaintext") }))
+    let count = |name: &str| metrics.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+    Ok(json!({
+        "method": method.unwrap_or("plaintext"),
+        "data_keys": count("pd_encryption_data_keys "),
+        "retired_data_keys": count("pd_encryption_retired_data_keys "),
+    }))
 }
 
 fn describe(mut process: Value, report: Result<Value>) -> Value {
@@ -78,11 +83,18 @@ fn row(process: &Value) -> Vec<String> {
         (None, Some(_)) if keys.is_none() => "none".into(),
         (None, _) => "unknown".into(),
     };
+    let counts =
+        keys.map(|keys| (keys.len() as u64, keys.iter().filter(|key| key["is_retired"] == true).count() as u64));
+    let data_keys = match counts.or_else(|| process["data_keys"].as_u64().zip(process["retired_data_keys"].as_u64())) {
+        Some((all, 0)) => all.to_string(),
+        Some((all, retired)) => format!("{all} ({retired} retired)"),
+        None => "-".into(),
+    };
     vec![
         process.get("id").map_or_else(|| display(&process["name"]), |id| format!("store {id}")),
         display(&process["address"]),
         process["method"].as_str().map_or("unknown".into(), |_| display(&process["method"])),
-        keys.map_or("-".into(), |keys| keys.len().to_string()),
+        data_keys,
         keys.map_or("-".into(), |keys| size(keys.iter().filter_map(|key| key["bytes"].as_u64()).sum())),
         plain,
     ]

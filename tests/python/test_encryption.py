@@ -237,7 +237,10 @@ def test_a_wrong_or_missing_key_stops_the_start_and_changes_no_file(tmp_path):
     assert_refused(tmp_path, settings(key=wrong), "master-key: another key has encrypted them")
     assert_refused(tmp_path, settings(key=wrong, previous=wrong), "previous-master-key: another key")
     assert_refused(tmp_path, settings(key=key_file(tmp_path, "short", "ab")), "64 hexadecimal digits")
-    assert_refused(tmp_path, settings(key=right.replace("right", "absent")), "No such file")
+    assert_refused(tmp_path, settings(key=right.replace("right", "absent")), "master-key is unusable: failed to read")
+    assert_refused(
+        tmp_path, settings(key=wrong, previous=key_file(tmp_path, "short")), "previous-master-key is unusable"
+    )
     assert_refused(tmp_path, "", "no master key is configured")
     saved = {path: path.read_bytes() for path in tmp_path.glob("*/data-keys*")}
     for path in saved:
@@ -298,11 +301,57 @@ def test_master_keys_rotate_into_within_and_out_of_a_kms(tmp_path):
                 assert kms.access_key not in logs and kms.secret_access_key not in logs
         assert_refused(tmp_path, settings(key=first), "failed to decrypt the data keys")
         assert_refused(tmp_path, settings(key=file), "another key has encrypted them")
-        with running(tmp_path, settings(key=file, previous=second)) as cluster:
+        alias = kms.master_key("alias/basalt")
+        for previous in second, None:
+            target = kms.create_key()
+            if not previous:
+                kms.call("DeleteAlias", AliasName="alias/basalt")
+            kms.call("CreateAlias", AliasName="alias/basalt", TargetKeyId=target)
+            with running(tmp_path, settings(key=alias, previous=previous)) as cluster:
+                secrets.assert_whole(cluster)
+        with running(tmp_path, settings(key=file, previous=kms.master_key(target))) as cluster:
             secrets.assert_whole(cluster)
     with running(tmp_path, settings(key=file)) as cluster:
         secrets.assert_whole(cluster)
     assert secrets.leaks(tmp_path) == []
+
+
+def test_retired_and_unused_keys_go_and_no_data_with_them(tmp_path):
+    secrets, key = Secrets(), key_file(tmp_path, "master")
+    with running(tmp_path, settings(key=key)) as cluster:
+        secrets.write(cluster, 100)
+        destroy = kv.UnsafeDestroyRangeRequest(start_key=secrets.prefix + b"x", end_key=secrets.prefix + b"y")
+        assert not cluster.stores[0].ask(destroy).error
+        etcd(cluster, "Put", secrets.prefix, secrets.marker)
+        wait_for("an SST", lambda: list(tmp_path.rglob("*.sst")))
+        staged = secrets.pairs(b"staged", 300)
+        request = stage(cluster, staged)
+    leaked = [path.read_bytes()[:8] for path in tmp_path.glob("*/newest-key-id")]
+    setting = 'security.encryption.retire-data-keys-before = "%Y-%m-%dT%H:%M:%SZ"\n'
+    config = settings(key=key, period="1s") + time.strftime(setting, time.gmtime())
+    assert_refused(tmp_path, settings(key=key) + time.strftime(setting, time.gmtime(2**33)), "in the future")
+
+    def removals():
+        return (tmp_path / "node.log").read_text().count("removed an unused data key")
+
+    with running(tmp_path, config):
+        pass
+    with running(tmp_path, config) as cluster:
+        # Only a search finds the staged files, which nothing has open.
+        wait_for("the rewrite", lambda: all("/import/" in path for path in leaks(tmp_path, *leaked)))
+        before, ctl = removals(), Ctl(cluster.pd_address)
+        wait_for("the removal of an unused key", lambda: removals() > before)
+        assert "retired)" in ctl("encryption")
+        assert not ImportStub(cluster.stores[0].channel).MultiIngest(request, timeout=CALL_SECONDS).HasField("error")
+        secrets.written |= staged
+        wait_for("the staged files to go", lambda: not list(tmp_path.glob("node/import/*")))
+    with running(tmp_path, config) as cluster:
+        wait_for("the end of the retired keys", lambda: "retired" not in Ctl(cluster.pd_address)("encryption"))
+        assert leaks(tmp_path, *leaked) == []
+    with running(tmp_path, settings(key=key)) as cluster:
+        secrets.assert_whole(cluster)
+        assert secrets.marker in etcd(cluster, "Range", secrets.prefix)
+    assert "is not in data-keys" not in (tmp_path / "node.log").read_text()
 
 
 def test_flipped_bits_in_encrypted_ssts_are_repaired(start, folder, tmp_path):

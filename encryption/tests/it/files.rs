@@ -29,7 +29,7 @@ fn a_file_that_is_appended_to_in_pieces_is_read_at_any_offset() {
 #[test]
 fn a_damaged_header_is_never_taken_for_a_missing_key() {
     let keys = Encryption::default().with_temporary_key(Method::Aes256Ctr);
-    let stored = keys.encrypt_file(b"text");
+    let stored = keys.encrypt_file(b"text").0;
     assert_eq!(Encryption::default().decrypt_file(stored.clone()), Err(DecryptError::UnknownKey(keys.keys()[0].id)));
     for bit in 0..HEADER_PREFIX_BYTES * 8 {
         let mut flipped = stored.clone();
@@ -46,14 +46,19 @@ fn files_are_summed_by_key_and_a_link_counts_once() {
     let (path, id, mut scanner) = (|name| dir.path().join(name), keys.keys()[0].id, UsageScanner::default());
     let mut scan = || scanner.scan(dir.path(), |path| !path.ends_with("skipped")).expect("scanned");
     fs::create_dir(path("below")).expect("made");
-    for (name, bytes) in [("below/a", vec![1; 10]), ("b", keys.encrypt_file(&[2; 20])), ("skipped", vec![3; 40])] {
+    for (name, bytes) in [("below/a", vec![1; 10]), ("b", keys.encrypt_file(&[2; 20]).0), ("skipped", vec![3; 40])] {
         fs::write(path(name), bytes).expect("written");
     }
     fs::hard_link(path("below/a"), path("link")).expect("linked");
     assert_eq!(scan(), Usage::from([(None, 10), (Some(id), HEADER_BYTES + 20)]));
-    fs::write(path("new"), keys.encrypt_file(&[])).and_then(|()| fs::rename(path("new"), path("link"))).expect("moved");
+    fs::write(path("new"), keys.encrypt_file(&[]).0)
+        .and_then(|()| fs::rename(path("new"), path("link")))
+        .expect("moved");
     fs::remove_file(path("below/a")).expect("removed");
     assert_eq!(scan(), Usage::from([(Some(id), 2 * HEADER_BYTES + 20)]));
+    assert_eq!(encryption::keys_of_files(dir.path(), |_| true).expect("intact"), [id].into());
+    fs::write(path("below/torn"), &keys.encrypt_file(&[]).0[..20]).expect("written");
+    assert!(encryption::keys_of_files(dir.path(), |_| true).is_err(), "a corrupt header may name any key");
 }
 
 #[test]

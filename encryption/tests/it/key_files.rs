@@ -1,6 +1,7 @@
 //! The key files on a simulated disk: power losses, full disks, corruption and wrong master keys.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ fn handle((method, master_key, previous): Config) -> Encryption {
     Encryption::new(Settings {
         method,
         rotation_period: PERIOD,
+        retire_until_s: None,
         master_key: key(master_key),
         previous_master_key: previous.map(key),
     })
@@ -196,4 +198,80 @@ fn an_outdated_file_never_replaces_a_newer_one() {
     machine.load((Method::Aes256Ctr, 2, None)).expect("all keys are there");
     let without_master_key = machine.run(async { Encryption::default().load(Path::new(DIR)).await });
     assert!(matches!(without_master_key, Err(KeyError::NoMasterKey { .. })));
+}
+
+/// Returns a machine with four keys, and a record of each.
+fn with_four_keys(seed: u64, config: Config) -> Machine {
+    let machine = Machine::new(seed);
+    machine.start(config);
+    machine.sim.run_for(7 * PERIOD / 2);
+    machine.sim.kill(machine.node);
+    assert_eq!(machine.records.borrow().len(), 4);
+    machine
+}
+
+async fn loaded(config: Config) -> Encryption {
+    let keys = handle(config);
+    keys.load(Path::new(DIR)).await.expect("loaded");
+    keys
+}
+
+#[test]
+fn power_loss_at_any_step_of_a_removal_beside_a_rotation_loses_no_needed_key() {
+    let (config, mut removals) = ((Method::Aes256Ctr, 1, None), 0);
+    for cut in 0..100 {
+        let machine = with_four_keys(cut, config);
+        let before = machine.run(loaded(config)).keys();
+        machine.records.borrow_mut().remove(2);
+        let (held, in_file) = (machine.records.borrow()[0].clone(), before[1].id);
+        machine.sim.run_for(PERIOD);
+        machine.sim.disk(machine.node).slow(Duration::from_millis(100));
+        machine.run(async move {
+            let keys = loaded(config).await;
+            let _hold = keys.hold_record(&held);
+            let removal = keys.remove_unused_keys(Path::new(DIR), async || Ok([in_file].into()));
+            let both = futures_util::future::join(removal, keys.clone().rotate_periodically(DIR.into()));
+            drop(executor::timeout(Duration::from_millis(cut * 25), both).await);
+        });
+        machine.load(config).expect("loaded");
+        let after = machine.run(loaded(config)).keys();
+        assert!(after.is_sorted_by_key(|key| key.created_at_s), "{after:?}");
+        removals += u32::from(!after.contains(&before[2]));
+    }
+    assert!((1..100).contains(&removals), "{removals}");
+}
+
+#[test]
+fn a_key_stays_if_its_file_moves_or_is_finished_during_a_search() {
+    let config = (Method::Aes256Ctr, 1, None);
+    let machine = with_four_keys(0, config);
+    let records = machine.records.borrow().clone();
+    machine.run(async move {
+        let keys = loaded(config).await;
+        let writer = Cell::new(keys.hold_record(&records[0]));
+        let search = async || {
+            let is_first = writer.take().is_some();
+            drop(keys.hold_record(&records[1]));
+            Ok(BTreeSet::from_iter((!is_first).then(|| keys.keys()[2].id)))
+        };
+        keys.remove_unused_keys(Path::new(DIR), search).await.expect("searched");
+        let failing = async || Err(std::io::ErrorKind::InvalidData.into());
+        assert!(keys.remove_unused_keys(Path::new(DIR), failing).await.is_err());
+    });
+    machine.load(config).expect("loaded");
+}
+
+#[test]
+fn a_removed_key_in_an_outdated_file_never_encrypts_again() {
+    let config = (Method::Aes256Ctr, 1, None);
+    for index in 0..2 {
+        let machine = with_four_keys(0, config);
+        let outdated = machine.files()[index].clone().expect("a file");
+        machine.run(async move {
+            let keys = loaded(config).await;
+            keys.remove_unused_keys(Path::new(DIR), async || Ok(BTreeSet::new())).await.expect("removed");
+            executor::fs::write_atomic_owned(key_file(index), outdated).await.expect("written");
+            assert_eq!(loaded(config).await.keys()[3..], keys.keys());
+        });
+    }
 }

@@ -86,8 +86,8 @@ struct Shared {
     links: AtomicU64,
     /// Running recompressions, which RocksDB does not count as compactions.
     recompressions: AtomicU64,
-    /// Whether each live SST is encrypted, by number.
-    encrypted_ssts: Mutex<BTreeMap<u64, bool>>,
+    /// Whether each live SST is plain text or has a retired key, by number.
+    outdated_ssts: Mutex<BTreeMap<u64, bool>>,
     closed: AtomicBool,
     corruption: Arc<CorruptionReports>,
     path: PathBuf,
@@ -157,7 +157,7 @@ impl RocksEngine {
                 flushed_sequence: AtomicU64::new(0),
                 links: AtomicU64::new(0),
                 recompressions: AtomicU64::new(0),
-                encrypted_ssts: Mutex::default(),
+                outdated_ssts: Mutex::default(),
                 closed: AtomicBool::new(false),
                 corruption: opener.corruption.clone(),
                 path: path.to_owned(),

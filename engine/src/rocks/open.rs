@@ -90,15 +90,15 @@ pub(super) fn horizons(dir: &Path, encryption: &Encryption) -> Result<Horizons, 
     fs::create_dir_all(dir).map_err(|error| io_error(dir, &error))?;
     let (path, is_new) = (dir.join(HORIZONS_FILE), !dir.join("CURRENT").exists());
     let stored = fs::read(&path).ok();
-    let needs_encryption =
-        encryption.is_enabled() && stored.as_ref().is_some_and(|bytes| !encryption::has_header(bytes));
+    let needs_encryption = stored.as_ref().is_some_and(|bytes| encryption.is_outdated_file(bytes));
     let file = match stored.map(|bytes| encryption.decrypt_file(bytes)).transpose() {
         Err(error @ DecryptError::UnknownKey(_)) => return Err(io_error(&path, &error.into())),
         file => file.ok().flatten(),
     };
     let (dir, encryption) = (dir.to_owned(), encryption.clone());
     let persist = move |bytes: &[u8]| {
-        replace_horizons(&dir, &encryption.encrypt_file(bytes)).map_err(|error| io_error(&dir, &error))
+        let (stored, _hold) = encryption.encrypt_file(bytes);
+        replace_horizons(&dir, &stored).map_err(|error| io_error(&dir, &error))
     };
     if let Some(Err(error)) = file.as_deref().filter(|_| needs_encryption).map(&persist) {
         tracing::warn!(%error, "failed to encrypt the GC horizons; their next change or the next start retries");

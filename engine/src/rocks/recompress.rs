@@ -75,24 +75,26 @@ impl RocksEngine {
         listed.into_iter().map(usage).collect()
     }
 
-    pub(crate) fn plain_ssts(&self) -> Vec<SstUsage> {
+    pub(crate) fn ssts_to_encrypt(&self) -> Vec<SstUsage> {
         if !self.encryption().is_enabled() {
             return Vec::new();
         }
-        let mut known = self.shared.encrypted_ssts.lock().unwrap_or_else(PoisonError::into_inner);
-        let (before, mut plain) = (std::mem::take(&mut *known), Vec::new());
+        let mut known = self.shared.outdated_ssts.lock().unwrap_or_else(PoisonError::into_inner);
+        let (before, mut outdated) = (std::mem::take(&mut *known), Vec::new());
         for cf in Cf::ALL {
             for ListedSst { number, bytes, reads, level, is_zstd } in self.list_ssts(cf) {
                 let open = || FileReader::open(&self.sst_path(number), self.encryption()).ok();
                 // A file that cannot be opened is obsolete, or is left to the scrub.
-                let Some(is_encrypted) = before.get(&number).copied().or_else(|| Some(open()?.is_encrypted())) else {
+                let Some(is_outdated) =
+                    before.get(&number).copied().or_else(|| Some(open()?.is_outdated(self.encryption())))
+                else {
                     continue;
                 };
-                known.insert(number, is_encrypted);
-                plain.extend((!is_encrypted).then_some(SstUsage { cf, number, level, bytes, reads, is_zstd }));
+                known.insert(number, is_outdated);
+                outdated.extend(is_outdated.then_some(SstUsage { cf, number, level, bytes, reads, is_zstd }));
             }
         }
-        plain
+        outdated
     }
 
     pub(crate) fn rewrite_sst(&self, sst: &SstUsage, uses_zstd: bool) -> Result<bool, EngineError> {

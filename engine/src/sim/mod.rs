@@ -317,7 +317,7 @@ impl SimEngine {
     }
 
     /// Simulated SSTs have no bytes to encrypt. Each CF counts as plain text from the open until its first rewrite.
-    pub(crate) fn plain_ssts(&self) -> Vec<crate::SstUsage> {
+    pub(crate) fn ssts_to_encrypt(&self) -> Vec<crate::SstUsage> {
         let rewritten = self.shared.lock().rewritten_cfs;
         Cf::ALL.into_iter().filter(|cf| !rewritten[cf.index()]).flat_map(|cf| self.sst_usage(cf)).collect()
     }

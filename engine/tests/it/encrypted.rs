@@ -120,10 +120,10 @@ fn plain_ssts_of_every_level_and_cf_are_rewritten() {
     assert!(leaks(dir.path()).len() > 6);
     let keys = new_keys();
     let engine = open(dir.path(), &keys);
-    let ssts = engine.plain_ssts();
+    let ssts = engine.ssts_to_encrypt();
     assert_eq!(ssts.len(), 6);
     assert!(ssts.iter().all(|sst| engine.rewrite_sst(sst, sst.is_zstd) == Ok(true)));
-    assert_eq!(engine.plain_ssts(), []);
+    assert_eq!(engine.ssts_to_encrypt(), []);
     drop(engine);
     assert_eq!(leaks(dir.path()), [""; 0].map(PathBuf::from));
     let engine = open(dir.path(), &keys);

@@ -59,6 +59,9 @@ base::metrics! {
 
 base::metrics! {
     const ENCRYPTION("pd_encryption_", []) = |keys: encryption::Encryption| {
+        Gauge data_keys "Data keys of the member." = keys.keys().len() as u64;
+        Gauge retired_data_keys "Retired data keys that some data of the member still needs."
+            = keys.retired_keys().len() as u64;
         Gauge info["method"] "Always 1. The label is the method for new data."
             = Samples::labelled([([keys.method()], 1)]);
     }

@@ -12,6 +12,7 @@
 
 use super::JournalError;
 use super::block::{self, BLOCK, Header, Record};
+use super::keys::JournalKeys;
 use bytes::Bytes;
 use encryption::{Encryption, TRAILER_BYTES};
 use executor::{AlignedBuf, Class, LogFile, LogSync, Task};
@@ -58,7 +59,7 @@ pub struct Recovered {
 /// Calls must not overlap. After an error the outcome of the last call is unknown, and no further write is allowed.
 pub struct FileJournal {
     inner: Rc<Inner>,
-    /// Rotates the data key while the journal is open.
+    /// Rotates and removes data keys while the journal is open.
     key_rotation: Option<Task<()>>,
 }
 
@@ -71,6 +72,7 @@ impl Drop for FileJournal {
 struct Inner {
     dir: PathBuf,
     config: JournalConfig,
+    keys: Rc<JournalKeys>,
     file: RefCell<Option<Rc<LogFile>>>,
     /// Number of the current file.
     number: Cell<u64>,
@@ -136,12 +138,15 @@ impl FileJournal {
             }
         }
         encryption.activate(dir).await?;
+        let keys = Rc::<JournalKeys>::default();
+        keys.hold(newest, encryption.hold_all());
         let rotate =
-            || executor::spawn_local(Class::Background, encryption.clone().rotate_periodically(dir.to_owned()));
-        let key_rotation = encryption.is_enabled().then(rotate);
+            || executor::spawn_local(Class::Background, keys.clone().maintain(encryption.clone(), dir.to_owned()));
+        let key_rotation = encryption.has_keys().then(rotate);
         let inner = Inner {
             dir: dir.to_owned(),
             config,
+            keys,
             file: RefCell::new(None),
             number: Cell::new(newest),
             incarnation: Cell::new(0),
@@ -272,7 +277,7 @@ impl Inner {
         let path = self.dir.join(name_of(self.number.get()));
         let file = self.file.borrow().clone().expect("the caller checked for space");
         let mut payload = payload.to_vec();
-        self.config.encryption.encrypt_record(&mut payload);
+        self.keys.hold(self.number.get(), self.config.encryption.encrypt_record(&mut payload));
         let mut buf = AlignedBuf::zeroed(block::record_len(payload.len()));
         let len = buf.len() as u64;
         let header = Header {
@@ -316,10 +321,11 @@ impl Inner {
         let (version, encryption) = (self.version(), self.config.encryption.clone());
         let encode = move || {
             let mut payload = Vec::from(image.encode());
-            encryption.encrypt_record(&mut payload);
-            block::encode_image(version, sequence, number, &payload)
+            let key = encryption.encrypt_record(&mut payload);
+            (block::encode_image(version, sequence, number, &payload), key)
         };
-        let bytes = executor::blocking(Class::Background, encode).await;
+        let (bytes, key) = executor::blocking(Class::Background, encode).await;
+        self.keys.hold(number, key);
         let len = bytes.len() as u64;
         executor::fs::write_atomic_owned(&image_path, bytes).await.map_err(io("write", &image_path))?;
         self.last_image.set((number, len));
@@ -328,6 +334,7 @@ impl Inner {
             let path = self.dir.join(name);
             executor::fs::remove_file(&path).await.map_err(io("remove", &path))?;
         }
+        self.keys.release_before(number);
         Ok(())
     }
 }

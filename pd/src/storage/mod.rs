@@ -3,6 +3,7 @@
 
 mod block;
 mod file;
+mod keys;
 
 pub use file::{FileJournal, JournalConfig, Recovered};
 

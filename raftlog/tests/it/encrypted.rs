@@ -135,3 +135,35 @@ fn a_missing_key_fails_the_open_and_changes_nothing() {
         assert!(contents(&disk) == before);
     }
 }
+
+#[test]
+fn a_key_is_held_until_no_file_has_its_blocks() {
+    let mut driver = with_peer(Method::Aes256Ctr);
+    write_markers(&mut driver, 3);
+    let old = driver.config.encryption.keys()[0].id;
+    switch_to(&mut driver, Method::Aes256Ctr);
+    driver.restart(None);
+    let has_blocks = |driver: &Driver| {
+        contents(&driver.disk).iter().any(|file| file.windows(8).any(|window| window == old.0.to_le_bytes()))
+    };
+    for _ in 0..200 {
+        let is_held = driver.config.encryption.unheld_keys().is_empty();
+        assert_eq!(is_held, has_blocks(&driver));
+        if !is_held {
+            return;
+        }
+        write_markers(&mut driver, 1);
+    }
+    panic!("the key is never released");
+}
+
+#[test]
+fn the_keys_of_a_closed_log_stay_held() {
+    let mut driver = with_peer(Method::Aes256Ctr);
+    write_markers(&mut driver, 3);
+    switch_to(&mut driver, Method::Aes256Ctr);
+    driver.restart(None);
+    let keys = driver.config.encryption.clone();
+    drop(driver);
+    assert!(keys.unheld_keys().is_empty());
+}

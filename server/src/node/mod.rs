@@ -42,6 +42,11 @@ pub trait EngineSource: Send + Sync + 'static {
     fn encryption_usage(&self, _data_dir: &Path) -> std::io::Result<encryption::Usage> {
         Ok(encryption::Usage::new())
     }
+    /// Runs [`encryption::keys_of_files`] on all that [may be encrypted](crate::may_be_encrypted), on the blocking pool.
+    /// The node removes every other key, so the default suits only engines without encrypted files.
+    fn keys_of_files(&self, _data_dir: &Path) -> std::io::Result<std::collections::BTreeSet<encryption::KeyId>> {
+        Ok(Default::default())
+    }
     /// Called before the directory of `shard` is deleted, for engines that keep their data elsewhere.
     fn on_removal(&self, _shard: ShardId) {}
     /// Receives the wall-clock time periodically, for TTL expiry.

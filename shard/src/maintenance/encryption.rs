@@ -1,4 +1,5 @@
-//! Rewrites the SSTs from before encryption was turned on. Compactions would never reach those that nobody overwrites.
+//! Rewrites the SSTs from before encryption was turned on, and those with a retired key. Compactions would never reach
+//! those that nobody overwrites.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -21,7 +22,7 @@ pub(crate) async fn encrypt_plain_ssts(shard: Rc<Shard>) {
     let mut pause = Duration::ZERO;
     while shard.run_state.sleep_while_open(Background::Encryption, executor::now() + pause).await {
         let engine = shard.ctx.engine.clone();
-        let ssts = executor::blocking(Class::Background, move || engine.plain_ssts()).await;
+        let ssts = executor::blocking(Class::Background, move || engine.ssts_to_encrypt()).await;
         pause = if ssts.is_empty() { CHECK_INTERVAL } else { RETRY_INTERVAL };
         for sst in ssts {
             let Some(outcome) = rewrite(&shard, sst).await else { return };

@@ -45,7 +45,7 @@ pub(crate) struct LogWriter {
     delays: RefCell<(LogDelays, Instant)>,
     /// The log's part of the node's plain text; `None` on a node without data keys.
     plain_bytes: Option<u64>,
-    /// Plain files from before encryption was turned on have unflushed records, and no flush has started.
+    /// Files in plain text or under a retired key, which is as weak, have unflushed records, and no flush has started.
     pins_plain_files: Cell<bool>,
 }
 
@@ -56,7 +56,8 @@ impl LogWriter {
         let (written_at, maintained_at, maintenance, short_of_space_until) = Default::default();
         let plain_bytes = log.encryption().has_keys().then(|| log.plain_bytes());
         shard.ctx.resources.storage.update_plain_log_bytes(0, plain_bytes.unwrap_or(0));
-        let pins_plain_files = log.encryption().is_enabled() && plain_bytes > Some(0) && log.unflushed_bytes() > 0;
+        let is_outdated = plain_bytes > Some(0) || !log.encryption().retired_keys().is_empty();
+        let pins_plain_files = log.encryption().is_enabled() && is_outdated && log.unflushed_bytes() > 0;
         LogWriter {
             plain_bytes,
             pins_plain_files: Cell::new(pins_plain_files),

@@ -1,5 +1,7 @@
-//! Encryption at rest in a run: each start of a node or a PD member may change the method and the master key, and data
-//! keys rotate every few seconds. The simulated engine has no files, so this concerns the Raft logs, PD's journal, the
+//! Encryption at rest in a run: each start of a node or a PD member may change the method and the master key, and
+//! retire all data keys. Data keys rotate every few seconds, and unused ones are removed.
+//!
+//! The simulated engine has no files, so this concerns the Raft logs, PD's journal, the
 //! state files and the keys themselves.
 
 use std::cell::{Cell, RefCell};
@@ -42,6 +44,7 @@ impl MachineKeys {
         let encryption = Encryption::new(Settings {
             method: METHODS[prng.below(METHODS.len() as u64) as usize],
             rotation_period: Duration::from_secs(prng.range(1, 20)),
+            retire_until_s: prng.one_in(3).then_some(u64::MAX),
             master_key: key(self.uses_second_key.get()),
             previous_master_key: Some(key(!self.uses_second_key.get())),
         });

@@ -21,6 +21,8 @@ pub const RARE_STATES: &[&str] = &[
     "corrupt leader with a corrupt follower",
     "corrupt merge source",
     "data key created",
+    "data key removed",
+    "data key retired",
     "destruction during a migration",
     "destruction during a size scan",
     "external storage fails",
