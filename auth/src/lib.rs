@@ -9,10 +9,12 @@
 //!
 //! The common name of a client's certificate is its user. A call without a rule is denied. The crate does no I/O.
 
+pub mod audit;
 mod builtin;
 mod change;
 mod command;
 mod denial;
+mod difference;
 mod log_limit;
 mod messages;
 mod policy;

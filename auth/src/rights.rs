@@ -4,7 +4,7 @@ use crate::spans::{Span, Spans, of_key, of_keyspace, of_prefix};
 use crate::{Access, Denial, Grant, Policy, Roles, Settings};
 
 /// The txn safe point in etcd, without which client-go stops reading after 100 s.
-const SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
+pub(crate) const SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 
 /// The rights of a user under one version of the policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -96,6 +96,11 @@ impl Rights {
     /// Returns whether the user has any of `roles`.
     pub fn has(&self, roles: Roles) -> bool {
         self.roles.has_any(roles)
+    }
+
+    /// Returns whether the user has the built-in role `name`, or one that includes it.
+    pub fn has_role_named(&self, name: &str) -> bool {
+        Roles::named(name).is_some_and(|roles| self.roles.has_all(roles))
     }
 
     /// Fails unless the policy or the settings name the user.

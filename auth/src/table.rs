@@ -238,6 +238,7 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         (Port::Pd, "GET", ["pd", "api", "v2", "ms", "members", _]) => OPERATOR,
         (Port::Pd, "PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => TIDB_CHANGE,
         (Port::Pd, "POST" | "PUT", ["pd", "api", "v2", "keyspaces", ..]) => ADMIN_CHANGE,
+        (Port::Pd, "GET", ["basalt", "user"]) => User,
         (Port::Pd, "GET", ["basalt", "authorization"]) => ADMIN,
         // Its handler logs the change itself, with the details.
         (Port::Pd, "POST", ["basalt", "authorization"]) => ADMIN,

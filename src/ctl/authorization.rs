@@ -108,17 +108,39 @@ impl AuthCommand {
 
 impl Keys {
     fn prefix(self, keyspace: Option<&String>, console: &Console) -> Result<Vec<u8>> {
+        let has_prefix = self.prefix.is_some();
         let text = self.prefix.unwrap_or_default();
         let prefix =
             if console.is_hex { escape::parse_hex(text.as_bytes())? } else { escape::parse_key(text.as_bytes()) };
-        // An empty shell variable must not grant the whole cluster.
+        // An empty shell variable must not grant the whole cluster, or a whole keyspace.
         let is_everything = keyspace.is_none() && prefix.is_empty();
         anyhow::ensure!(
             is_everything == self.all_keys,
             "give --keyspace or a --prefix that is not empty, or else --all-keys"
         );
+        anyhow::ensure!(!has_prefix || !prefix.is_empty(), "--prefix is empty; omit it for the whole keyspace");
         Ok(prefix)
     }
+}
+
+/// Under API V2, a prefix without a keyspace applies to whole keys, which start with a mode and a keyspace's ID.
+async fn check_prefix_without_keyspace(prefix: &[u8], cluster: &Cluster) -> Result<()> {
+    const REMEDY: &str = "add --keyspace, such as --keyspace DEFAULT";
+    let is_v2 = cluster.is_api_v2().await.ok();
+    let covered = match prefix {
+        _ if is_v2 == Some(false) => return Ok(()),
+        [b'r' | b'x', high, middle, low, ..] => {
+            format!("keys of the keyspace with the ID {}", u32::from_be_bytes([0, *high, *middle, *low]))
+        }
+        [b'r' | b'x', ..] => {
+            anyhow::ensure!(is_v2.is_none(), "under API V2, this prefix would cover many keyspaces; {REMEDY}");
+            "many keyspaces".into()
+        }
+        [b'm' | b't', ..] => "only keys of a TiDB without a keyspace".into(),
+        _ => "no keys".into(),
+    };
+    note(&format!("under API V2, this prefix covers {covered}; for a prefix within a keyspace, {REMEDY}"));
+    Ok(())
 }
 
 /// Runs a command and prints its result.
@@ -143,7 +165,11 @@ pub(super) async fn run(
         AuthCommand::User(UserCommand::Remove { user }) => Change::RemoveUser { user },
         AuthCommand::Role(RoleCommand::Grant { role, access, keys }) => {
             let access = if access == "read" { Access::Read } else { Access::ReadWrite };
-            Change::Grant { role, access, prefix: keys.prefix(keyspace.as_ref(), console)?, keyspace }
+            let prefix = keys.prefix(keyspace.as_ref(), console)?;
+            if keyspace.is_none() && !prefix.is_empty() {
+                Box::pin(check_prefix_without_keyspace(&prefix, cluster)).await?;
+            }
+            Change::Grant { role, access, prefix, keyspace }
         }
         AuthCommand::Role(RoleCommand::Revoke { role, keys }) => {
             Change::Revoke { role, prefix: keys.prefix(keyspace.as_ref(), console)?, keyspace }

@@ -1,7 +1,10 @@
 //! The user of a connection, with its rights, and its lines in the audit log.
 
 use super::authorizer::{AUDIT_TARGET, Authorizer};
+use auth::audit::{Action, Reader};
 use auth::{Access, Change, Denial, Mode, Rights, Roles};
+use base::Instant;
+use bytes::Bytes;
 use proto::rpc::{CallContext, Status};
 use std::any::Any;
 use std::cell::{Cell, Ref, RefCell};
@@ -10,11 +13,15 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::slice::from_ref;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The metadata in which a node or a PD member names the user of a call that it forwards.
 pub(crate) const USER_KEY: &str = "basalt-user-bin";
 /// A longer name is no user's. It is cut after this many characters, to bound the audit log's lines.
 const NAME_CHARS_MAX: usize = 128;
+/// How often the audit log records an action that a connection repeats, and how many of those it remembers.
+const REPETITION_INTERVAL: Duration = Duration::from_secs(60);
+const REPETITIONS_MAX: usize = 16;
 
 /// The client of a TLS connection, or the user for whom a node calls.
 #[derive(Debug)]
@@ -26,6 +33,8 @@ pub struct Caller {
     generation: Cell<Option<u64>>,
     rights: RefCell<Arc<Rights>>,
     reductions: Cell<u64>,
+    /// The repeated actions that were logged lately.
+    logged: RefCell<Vec<(Action, Instant)>>,
 }
 
 /// The error for a client whose call is denied.
@@ -53,6 +62,7 @@ impl Caller {
             generation: Cell::new(None),
             rights: RefCell::default(),
             reductions: Cell::new(0),
+            logged: RefCell::default(),
         })
     }
 
@@ -157,6 +167,30 @@ impl Caller {
         {
             let (user, peer, call) = (&*self.name, self.address(), call.to_string());
             tracing::info!(target: AUDIT_TARGET, user, peer, call, suppressed, "admitted an administrative call");
+        }
+    }
+
+    /// Records the actions of an admitted request. Nodes are exempt.
+    pub(super) fn log_actions(&self, call: &dyn Display, read: Reader, request: &Bytes) {
+        if self.rights().has(Roles::NODE) {
+            return;
+        }
+        let (mut logged, now) = (self.logged.borrow_mut(), executor::now());
+        logged.retain(|(_, at)| now.since(*at) < REPETITION_INTERVAL);
+        for new in read(request.clone()) {
+            if !logged.iter().any(|(known, _)| *known == new)
+                && let Some(suppressed) = self.record(None)
+            {
+                let (user, peer, call) = (&*self.name, self.address(), call.to_string());
+                let (action, subject) = (new.name, &*new.subject);
+                tracing::info!(
+                    target: AUDIT_TARGET,
+                    user, peer, call, action, subject, suppressed, "admitted an administrative call"
+                );
+                if new.is_repeated && logged.len() < REPETITIONS_MAX {
+                    logged.push((new, now));
+                }
+            }
         }
     }
 

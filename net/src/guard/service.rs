@@ -1,7 +1,7 @@
 //! Checks gRPC calls before their service sees them, and ends the streams of users who lose their rights.
 
 use super::Caller;
-use auth::{Denial, Rights, Roles, Rule, table};
+use auth::{Denial, Rights, Roles, Rule, audit, table};
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
@@ -54,7 +54,9 @@ impl Service for Guarded {
         let admitted = self.admit(method, &mut cx).and_then(|(caller, rule)| {
             let call = Name(self.0.name(), method);
             caller.check(&call, |rights| rule.check_message(rights, &request))?;
-            if rule.is_change() {
+            if let Some(read) = audit::reader(call.0, method) {
+                caller.log_actions(&call, read, &request);
+            } else if rule.is_change() {
                 caller.log_change(&call);
             }
             Ok(())
@@ -77,11 +79,13 @@ impl Service for Guarded {
             return self.0.stream(method, cx, inbound, outbound);
         }
         let call: Rc<str> = Name(self.0.name(), method).to_string().into();
-        if rule.is_change() {
+        let reader = audit::reader(self.0.name(), method);
+        if rule.is_change() && reader.is_none() {
             caller.log_change(&call);
         }
-        if matches!(rule, Rule::Message(_) | Rule::ChangeOf(_)) {
-            inbound = Box::new(CheckedInbound { inbound, caller: Rc::clone(&caller), rule, call: Rc::clone(&call) });
+        if reader.is_some() || matches!(rule, Rule::Message(_) | Rule::ChangeOf(_)) {
+            inbound =
+                Box::new(CheckedInbound { inbound, caller: Rc::clone(&caller), rule, reader, call: Rc::clone(&call) });
         }
         let work = self.0.stream(method, cx, inbound, outbound);
         Box::pin(async move {
@@ -116,6 +120,7 @@ struct CheckedInbound {
     inbound: Box<dyn RawInbound>,
     caller: Rc<Caller>,
     rule: Rule,
+    reader: Option<audit::Reader>,
     call: Rc<str>,
 }
 
@@ -124,6 +129,7 @@ impl RawInbound for CheckedInbound {
         Poll::Ready(ready!(self.inbound.poll_message(cx)).map(|message| {
             let message = message?;
             self.caller.check(&self.call, |rights| self.rule.check_message(rights, &message))?;
+            self.reader.into_iter().for_each(|read| self.caller.log_actions(&self.call, read, &message));
             Ok(message)
         }))
     }

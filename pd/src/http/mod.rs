@@ -98,6 +98,7 @@ async fn route(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Reply {
         ("GET", ["pd", "api", "v1", rest @ ..]) => get(leader_state, rest, &query).await,
         (_, ["pd", "api", "v1", rest @ ..]) => change(leader_state, request, rest, &query).await,
         (_, ["pd", "api", "v2", "keyspaces", rest @ ..]) => keyspaces::route(leader_state, request, rest, &query).await,
+        ("GET", ["basalt", "user"]) => authorization::own_roles(request),
         (_, ["basalt", "authorization"]) => authorization::route(leader_state, request).await,
         ("GET", ["console", "data", "state"]) => ok_large(console::state(leader_state).await).await,
         ("GET", ["console", "data", "heat-map"]) => ok(console::heat_map(leader_state)),
