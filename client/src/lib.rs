@@ -4,6 +4,7 @@
 //! locates a region and sends one request. Its [`Failure`] says whether another attempt can help, and
 //! [`Client::retry`] repeats it from the lookup on. Every request sent this way must be safe to repeat.
 
+mod api_version;
 mod failure;
 mod feed;
 mod lists;

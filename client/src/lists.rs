@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::metapb;
+use pd_client::tikv_stores::has_data;
 
 use crate::{Client, Error};
 
@@ -25,10 +25,6 @@ impl Client {
     /// Returns the ids of the stores that may lead regions, which excludes removed stores and TiFlash.
     pub async fn data_stores(&self) -> Result<Vec<u64>, Error> {
         let stores = self.retry("list the stores", async || Ok(self.pd.stores().await?)).await?;
-        let is_tiflash = |label: &metapb::StoreLabel| label.key == "engine" && label.value.starts_with("tiflash");
-        let serves = |store: &metapb::Store| {
-            store.state() != metapb::StoreState::Tombstone && !store.labels.iter().any(is_tiflash)
-        };
-        Ok(stores.into_iter().filter(serves).map(|store| store.id).collect())
+        Ok(stores.into_iter().filter(has_data).map(|store| store.id).collect())
     }
 }

@@ -16,6 +16,7 @@ mod members;
 mod notices;
 mod resource_groups;
 mod rpc;
+pub mod tikv_stores;
 mod tools;
 mod tso;
 mod watermarks;

@@ -35,6 +35,13 @@ impl PdClient {
         Ok(response.keyspaces)
     }
 
+    /// Returns the GC safe point that applies to a keyspace. Unlike the list of all safe points, it needs no role.
+    pub async fn safe_point_of_keyspace(&self, keyspace_id: u32) -> Result<u64, PdClientError> {
+        let request = &pdpb::GetGcSafePointV2Request { header: self.0.header(), keyspace_id };
+        let rpc = |stub: Stub, cx: CallContext| async move { stub.get_gc_safe_point_v2(cx, request).await };
+        Ok(self.0.call(rpc, |response| &response.header).await?.safe_point)
+    }
+
     /// Holds GC back at `safe_point` for `ttl` seconds; a TTL of 0 ends the hold. `keyspace` selects a keyspace with
     /// its own safe point. Returns the lowest safe point that PD still accepts: if it is higher, nothing is held.
     pub async fn set_service_safe_point(

@@ -85,6 +85,9 @@ async fn measure(args: &RunArgs, security: net::TlsConfig) -> Result<Case> {
         !(args.workload.is_raw() && client.has_tidb().await?),
         "TiDB uses this cluster, so raw keys must not be written to it; choose a transactional workload"
     );
+    if args.workload.is_raw() {
+        client.check_raw_writes().await?;
+    }
     let monitor = Monitor::of_cluster(&client, tls).await;
     let mut driver = Driver::new(client, args.keys);
     if !args.no_load {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use net::ChannelConfig;
 use pd_client::PdClient;
-use proto::kvrpcpb::{self as kv, ApiVersion};
+use proto::kvrpcpb::ApiVersion;
 use proto::rpc::CallContext;
 use serde_json::Value;
 
@@ -35,7 +35,7 @@ impl Cluster {
     /// PD has no leader, or no store responds within `retry_timeout`.
     pub async fn connect(endpoints: &[String], tls: Option<net::Tls>, retry_timeout: Duration) -> Result<Cluster> {
         let mut cluster = Cluster::connect_to_pd(endpoints, tls, retry_timeout).await?;
-        cluster.0.api = cluster.retry("find the API version", async || cluster.probe_api().await).await?;
+        cluster.0.api = cluster.retry("find the API version", async || cluster.find_api_version().await).await?;
         Ok(cluster)
     }
 
@@ -54,23 +54,6 @@ impl Cluster {
 
     pub(crate) async fn retry<T>(&self, action: &'static str, attempt: impl AsyncFn() -> Attempt<T>) -> Result<T> {
         Ok(self.0.retry(action, attempt).await?)
-    }
-
-    /// Stores do not register their API version, so this sends requests that only some versions accept.
-    async fn probe_api(&self) -> Attempt<ApiVersion> {
-        let region = self.locate(&Bytes::new()).await?;
-        let store = self.leader_of(&region).await?;
-        let context = |api: ApiVersion| Some(kv::Context { api_version: api as i32, ..self.context(&region, b"") });
-        let request = kv::RawChecksumRequest { context: context(ApiVersion::V2), ..Default::default() };
-        let response = store.raw_checksum(call_context(), &request).await?;
-        client::check(response.region_error)?;
-        if response.error.is_empty() {
-            return Ok(ApiVersion::V2);
-        }
-        let request = kv::RawGetKeyTtlRequest { context: context(ApiVersion::V1), ..Default::default() };
-        let response = store.raw_get_key_ttl(call_context(), &request).await?;
-        client::check(response.region_error)?;
-        Ok(if response.error.is_empty() { ApiVersion::V1ttl } else { ApiVersion::V1 })
     }
 
     /// Returns the id of the selection's keyspace, if it names one.

@@ -20,12 +20,24 @@ pub(super) struct Subscription {
     is_initialized: bool,
     /// By `start_ts` and key.
     pub(super) prewrites: BTreeMap<(u64, Bytes), Change>,
+    /// The commit timestamps, or `None` for rollbacks, that have overtaken their prewrites. TiKV sends live rows while
+    /// it still scans the locks.
+    early_outcomes: BTreeMap<(u64, Bytes), Option<u64>>,
 }
 
 impl Subscription {
     pub(super) fn new(store: u64, range: KeyRange, checkpoint: u64) -> Subscription {
         let (advanced_at, prewrites) = (executor::now(), BTreeMap::new());
-        Subscription { store, range, resolved: checkpoint, advanced_at, checkpoint, is_initialized: false, prewrites }
+        Subscription {
+            store,
+            range,
+            resolved: checkpoint,
+            advanced_at,
+            checkpoint,
+            is_initialized: false,
+            prewrites,
+            early_outcomes: BTreeMap::new(),
+        }
     }
 
     pub(super) fn on_resolved(&mut self, ts: u64) {
@@ -39,20 +51,36 @@ impl Subscription {
         let violation = |what| format!("the commit of \"{}\" at {} {what}", row.key.escape_ascii(), row.commit_ts);
         let change = match row.r#type() {
             LogType::Committed => copy(row),
+            kind @ (LogType::Commit | LogType::Rollback)
+                if !self.is_initialized && !self.prewrites.contains_key(&(row.start_ts, row.key.clone())) =>
+            {
+                let outcome = (kind == LogType::Commit).then_some(row.commit_ts);
+                self.early_outcomes.insert((row.start_ts, Bytes::copy_from_slice(&row.key)), outcome);
+                return Ok(None);
+            }
             LogType::Commit => {
                 let prewrite = self.prewrites.remove(&(row.start_ts, row.key.clone()));
                 Change { commit_ts: row.commit_ts, ..prewrite.ok_or_else(|| violation("has no prewrite"))? }
             }
             LogType::Prewrite => {
                 let change = copy(row);
-                self.prewrites.insert((row.start_ts, change.key.clone()), change);
-                return Ok(None);
+                let id = (row.start_ts, change.key.clone());
+                match self.early_outcomes.remove(&id) {
+                    Some(Some(commit_ts)) => Change { commit_ts, ..change },
+                    Some(None) => return Ok(None),
+                    None => {
+                        self.prewrites.insert(id, change);
+                        return Ok(None);
+                    }
+                }
             }
             LogType::Rollback => {
                 self.prewrites.remove(&(row.start_ts, row.key.clone()));
                 return Ok(None);
             }
             LogType::Initialized => {
+                // The scan has found no lock of these, and so has sent their committed versions.
+                self.early_outcomes.clear();
                 self.is_initialized = true;
                 return Ok(None);
             }

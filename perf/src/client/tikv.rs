@@ -215,6 +215,12 @@ impl Tikv {
         self.pd.has_tidb().await.context("failed to ask PD whether TiDB uses the cluster")
     }
 
+    /// Fails if a raw write could end a store.
+    pub(crate) async fn check_raw_writes(&self) -> Result<()> {
+        let stores = self.pd.stores().await.context("failed to list the stores")?;
+        pd_client::tikv_stores::check_raw_writes(&stores, self.tls.as_ref()).await.map_err(anyhow::Error::msg)
+    }
+
     /// Drops the cached region of `key` and the connections to its store. A load that continues after an error must
     /// call this, because broken connections are not reopened.
     pub(crate) fn disconnect(&self, key: &[u8]) {

@@ -1,10 +1,12 @@
 //! The commands that take keys: `get`, `put`, `delete`, `scan`, `watch` and `split`.
 
+mod gc_hold;
 mod locks;
 mod raw;
 mod scope;
 mod session;
 mod split;
+mod tikv;
 mod txn;
 mod watch;
 
@@ -108,6 +110,7 @@ impl Keys<'_> {
         let (key, value) = (self.parse_key(key)?, value.as_encoded_bytes());
         let value = if self.console.is_hex { escape::parse_hex(value)? } else { value.to_vec() };
         let client = self.args.client(self.cluster).await?;
+        tikv::check_write(&client).await?;
         client.put(&key, value.into()).await?;
         if exists(&client.other_mode(), &key).await {
             note(&format!("the key was set, but {}", other_mode_hint(&client, "it also exists as a", "key")));
@@ -118,6 +121,7 @@ impl Keys<'_> {
     /// Deleting a missing key succeeds, so that a script can repeat it, unless the user evidently meant another key.
     async fn delete(&self, argument: &OsStr) -> Result<()> {
         let (key, client) = (self.parse_key(argument)?, self.args.client(self.cluster).await?);
+        tikv::check_write(&client).await?;
         let is_deleted = client.delete(&key).await?;
         if !is_deleted {
             match self.explain_absence(&client, &key, argument).await {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use futures_util::StreamExt as _;
+use anyhow::{Result, bail, ensure};
+use client::Failure;
 use proto::keyspacepb::{KeyspaceClient, KeyspaceState, LoadKeyspaceRequest};
-use proto::kvrpcpb::{ApiVersion, Context, RawChecksumRequest, RawGetRequest};
-use proto::{pdpb, tikvpb};
+use proto::kvrpcpb::ApiVersion;
 
 use super::session::{Mode, Scope, Session};
 use crate::ctl::cluster::{Cluster, rpc_context};
@@ -14,8 +13,6 @@ use crate::ctl::cluster::{Cluster, rpc_context};
 /// The ID of the keyspace `DEFAULT`.
 const DEFAULT_KEYSPACE: u32 = 0;
 const LOCK_WAIT_DEFAULT_S: u32 = 30;
-/// Stores that are asked for their API version at the same time, so that a hung one causes no delay.
-const PROBES_MAX: usize = 8;
 
 /// The flags of the commands that take keys. Explicit IDs avoid clashes with the arguments of subcommands.
 #[derive(clap::Args, Default, PartialEq)]
@@ -56,11 +53,10 @@ impl KeyArgs {
     /// Returns the client for the selected keys.
     pub(super) async fn client(&self, cluster: &Cluster) -> Result<Session> {
         let mut stores = cluster.store_client().await?;
-        let probe =
-            async || cluster.is_api_v2().await.map_err(|error| client::Failure::Transient(format!("{error:#}")));
+        let probe = async || stores.find_api_version().await;
         let is_v2 = match self.api_version {
             Some(version) => version == 2,
-            None => stores.retry("find the API version", probe).await?,
+            None => stores.retry("find the API version", probe).await? == ApiVersion::V2,
         };
         let keyspace = match &self.keyspace {
             None => is_v2.then_some(DEFAULT_KEYSPACE),
@@ -76,37 +72,10 @@ impl KeyArgs {
 impl Cluster {
     /// Learns the API version from the first store that responds. PD does not know it.
     pub(in crate::ctl) async fn is_api_v2(&self) -> Result<bool> {
-        let request = pdpb::GetAllStoresRequest { header: self.header(), exclude_tombstone_stores: true };
-        let stores = self.pd.get_all_stores(rpc_context(), &request).await?.stores;
-        let probes = stores.iter().map(|store| self.is_api_v2_at(&store.address));
-        let mut probes = futures_util::stream::iter(probes).buffer_unordered(PROBES_MAX);
-        let mut last_error = anyhow!("the cluster has no stores yet");
-        while let Some(outcome) = probes.next().await {
-            match outcome {
-                Ok(is_v2) => return Ok(is_v2),
-                Err(error) => last_error = error,
-            }
+        match Box::pin(self.store_client().await?.find_api_version()).await {
+            Ok(version) => Ok(version == ApiVersion::V2),
+            Err(Failure::Transient(cause) | Failure::Unknown(cause) | Failure::Permanent(cause)) => bail!(cause),
         }
-        Err(last_error)
-    }
-
-    /// Sends a request that is invalid in every API version. The error names the store's version.
-    async fn is_api_v2_at(&self, address: &str) -> Result<bool> {
-        let client = tikvpb::TikvClient::new(net::Channel::new(address.to_owned(), self.channels.clone()));
-        let context = Some(Context { api_version: ApiVersion::V2.into(), ..Default::default() });
-        let response = client.raw_get(rpc_context(), &RawGetRequest { context, ..Default::default() }).await;
-        let mut error = response.with_context(|| format!("failed to reach the store at {address}"))?.error;
-        if error.starts_with("permission denied") {
-            // Every user with a grant may send a request without keys.
-            let context = Some(Context { api_version: ApiVersion::V1ttl.into(), ..Default::default() });
-            let response =
-                client.raw_checksum(rpc_context(), &RawChecksumRequest { context, ..Default::default() }).await?;
-            ensure!(response.region_error.is_none(), error);
-            error = response.error;
-        }
-        let version = error.split_once("storage_api_version: ");
-        let (_, version) = version.context("failed to detect the cluster's API version; pass --api-version")?;
-        Ok(version.starts_with("V2"))
     }
 
     async fn keyspace_id(&self, name: &str) -> Result<u32> {

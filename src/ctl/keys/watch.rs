@@ -7,16 +7,14 @@ use anyhow::{Result, ensure};
 use client::{Change, ChangeFeed, FeedOptions, KeyRange};
 use serde_json::{Value, json};
 
-use super::Keys;
+use super::gc_hold::GcHold;
 use super::session::{Mode, Session};
+use super::{Keys, tikv};
 use crate::ctl::console::note;
 use crate::ctl::escape;
 
 /// Interval at which an idle watch reports its position, a stalled one its cause, and the GC hold is renewed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-
-/// How long GC is held back after the command has been killed.
-const HOLD_SECONDS: i64 = 600;
 
 #[derive(clap::Args)]
 pub(in crate::ctl) struct WatchArgs {
@@ -46,12 +44,8 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
     let (checkpoint, until) = (args.from.unwrap_or(now), args.until.unwrap_or(u64::MAX));
     ensure!(checkpoint <= now, "--from is in the future; the current timestamp is {now}");
     ensure!(checkpoint <= until, "--until must not be before --from, which is {checkpoint}");
-    let own_safe_points = match session.scope.keyspace {
-        Some(_) => session.stores.pd.keyspace_safe_points().await?,
-        None => Vec::new(),
-    };
-    let gc_keyspace = session.scope.keyspace.filter(|id| own_safe_points.iter().any(|(other, _)| other == id));
-    let watch = Watch { keys, session, service: format!("basalt-watch-{now}"), gc_keyspace };
+    Box::pin(tikv::check_watch(session, &range)).await?;
+    let watch = Watch { keys, session, hold: Box::pin(GcHold::new(keys.cluster, session, now)).await? };
     let options = FeedOptions {
         range,
         is_raw: session.scope.mode == Mode::Raw,
@@ -59,33 +53,33 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
         sort_bytes: (args.sort_memory as usize) << 20,
     };
     let result = watch.follow(ChangeFeed::new(&session.stores, options), until).await;
-    // The hold also expires by itself.
-    drop(session.stores.pd.set_service_safe_point(gc_keyspace, &watch.service, checkpoint, 0).await);
+    watch.hold.release(checkpoint).await;
     result
 }
 
 struct Watch<'a> {
     keys: &'a Keys<'a>,
     session: &'a Session,
-    /// The id of the service safe point.
-    service: String,
-    /// Set if the keyspace has its own safe point.
-    gc_keyspace: Option<u32>,
+    hold: GcHold<'a>,
 }
 
 impl Watch<'_> {
     async fn follow(&self, mut feed: ChangeFeed<'_>, until: u64) -> Result<()> {
         let mut position = feed.resolved();
-        self.hold_gc(position).await?;
+        self.hold.renew(position).await?;
         let (mut reported, mut reported_at) = (position, executor::clocks().boottime);
         let start = position;
         while position < until && !self.keys.console.is_closed() {
             let mut changes = feed.next().await?;
             changes.retain(|change| change.commit_ts <= until);
             let is_due = executor::clocks().boottime.since(reported_at) >= REPORT_INTERVAL;
-            if is_due {
+            // The nodes check only a transactional feed against GC.
+            let may_be_overtaken = !self.hold.is_held() && self.session.scope.mode == Mode::Raw;
+            if is_due || (may_be_overtaken && feed.resolved() > position) {
                 // This precedes the output, because the hold may have expired while a reader blocked it.
-                self.hold_gc(position).await?;
+                self.hold.renew(position).await?;
+            }
+            if is_due {
                 if feed.resolved() == reported {
                     note(&format!("no progress: {}", feed.last_failure().unwrap_or("waiting for the stores")));
                 }
@@ -97,23 +91,6 @@ impl Watch<'_> {
                 self.print(&changes, position)?;
             }
         }
-        Ok(())
-    }
-
-    /// Waits for PD without limit, since the stores cannot advance the feed without it either.
-    async fn hold_gc(&self, ts: u64) -> Result<()> {
-        let stores = &self.session.stores;
-        let attempt = async || {
-            let lowest = stores.pd.set_service_safe_point(self.gc_keyspace, &self.service, ts, HOLD_SECONDS).await?;
-            Ok(if self.gc_keyspace.is_none() { lowest.max(stores.pd.gc_safe_point().await?) } else { lowest })
-        };
-        let safe_point = loop {
-            match stores.retry("hold GC back", attempt).await {
-                Err(error @ client::Error::Stalled { .. }) => note(&error.to_string()),
-                result => break result?,
-            }
-        };
-        ensure!(safe_point <= ts, "GC has passed timestamp {ts}; only the changes after {safe_point} are kept");
         Ok(())
     }
 
