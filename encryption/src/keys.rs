@@ -33,7 +33,7 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     state: RwLock<State>,
     /// Serializes rotations and removals.
-    pub(crate) changing: futures_util::lock::Mutex<()>,
+    pub(crate) changing: std::panic::AssertUnwindSafe<futures_util::lock::Mutex<()>>,
 }
 
 #[derive(Clone, Default)]

@@ -324,7 +324,7 @@ def test_retired_and_unused_keys_go_and_no_data_with_them(tmp_path):
         assert not cluster.stores[0].ask(destroy).error
         etcd(cluster, "Put", secrets.prefix, secrets.marker)
         wait_for("an SST", lambda: list(tmp_path.rglob("*.sst")))
-        staged = secrets.pairs(b"staged", 300)
+        staged = secrets.pairs(b"staged", 600)
         request = stage(cluster, staged)
     leaked = [path.read_bytes()[:8] for path in tmp_path.glob("*/newest-key-id")]
     setting = 'security.encryption.retire-data-keys-before = "%Y-%m-%dT%H:%M:%SZ"\n'
