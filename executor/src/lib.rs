@@ -29,7 +29,7 @@ mod system;
 mod types;
 
 pub use backend::sim;
-pub use facade::blocking::{blocking, blocking_read, blocking_scan};
+pub use facade::blocking::{blocking, blocking_read, blocking_scan, blocking_wait};
 pub use facade::current::{core, cores, describe_io, io_kind, metrics, resident_bytes, with_rng};
 pub use facade::dns::lookup_host;
 pub use facade::logfile::{LogFile, LogOp};

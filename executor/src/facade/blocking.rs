@@ -16,6 +16,15 @@ pub async fn blocking<T: Send + 'static>(class: Class, work: impl FnOnce() -> T 
     context::current().pool.run(Lane::Class(class), work).await
 }
 
+/// [`blocking`] for background work that may sleep for long, such as a flush or a compaction under a rate limit. It gets
+/// a thread of its own, so the caller must bound the number of concurrent calls.
+pub async fn blocking_wait<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if context::backend() == IoKind::Sim {
+        return sim::blocking_wait(work).await;
+    }
+    context::current().pool.run_alone(work).await
+}
+
 /// [`blocking`] for a foreground point read that missed the block cache. While reads are fast, those that are submitted
 /// together run in sequence on one thread, which wakes the core once for all of them. A slow `work` delays the others,
 /// so it must wait for nothing but a few disk reads.
@@ -42,6 +51,21 @@ mod tests {
     use futures_util::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn waiting_jobs_take_no_worker_and_end_before_the_process() {
+        const JOBS: usize = 8;
+        let (report, finished) = channel();
+        crate::run_one(crate::IoChoice::Epoll, async move || {
+            let barrier = std::sync::Arc::new(std::sync::Barrier::new(JOBS + 1));
+            for _ in 0..JOBS {
+                let (barrier, report) = (barrier.clone(), report.clone());
+                assert!(blocking_wait(move || report.send(barrier.wait())).now_or_never().is_none());
+            }
+            blocking(Class::Background, move || barrier.wait()).await;
+        });
+        assert_eq!(finished.try_iter().count(), JOBS);
+    }
 
     #[test]
     fn scans_start_in_the_order_of_their_due_times_unless_cancelled() {

@@ -18,6 +18,7 @@ macro_rules! on_disk {
     ($path:expr, $sim:expr, $work:expr) => {{
         let path: PathBuf = $path.as_ref().to_owned();
         if context::backend() == IoKind::Sim {
+            let _thread = sim::file_thread().await;
             return $sim(&path).await;
         }
         blocking(Class::Background, move || $work(&path)).await
@@ -50,6 +51,7 @@ pub async fn write_atomic(path: impl AsRef<Path>, bytes: &[u8]) -> io::Result<()
 pub async fn write_atomic_owned(path: impl AsRef<Path>, bytes: Vec<u8>) -> io::Result<()> {
     let path = path.as_ref().to_owned();
     if context::backend() == IoKind::Sim {
+        let _thread = sim::file_thread().await;
         return sim::fs::write_atomic(&path, &bytes).await;
     }
     blocking(Class::Background, move || replace(&path, &bytes)).await
@@ -63,6 +65,7 @@ pub async fn write_atomic_owned(path: impl AsRef<Path>, bytes: Vec<u8>) -> io::R
 pub async fn allocate(path: impl AsRef<Path>, len_bytes: u64) -> io::Result<()> {
     let path = path.as_ref().to_owned();
     if context::backend() == IoKind::Sim {
+        let _thread = sim::file_thread().await;
         return sim::fs::allocate(&path, len_bytes).await;
     }
     blocking(Class::Background, move || allocate_file(&path, len_bytes)).await

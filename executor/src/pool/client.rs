@@ -40,6 +40,16 @@ impl PoolClient {
         receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
+    /// Like [`PoolClient::run`], on a new thread. The Raft lane starts it, because that queue is short.
+    pub(crate) async fn run_alone<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let (lane, pool, (sender, receiver)) = (Lane::Class(Class::Raft), self.pool.clone(), oneshot());
+        let job: Job = Box::new(move || sender.store(catch_unwind(AssertUnwindSafe(work))));
+        self.enqueue(lane, Box::new(move || pool.waiters.start(job))).await;
+        let _queued = self.count_job(Class::Background);
+        self.pool.schedule(lane, self.core);
+        receiver.await.unwrap_or_else(|panic| resume_unwind(panic))
+    }
+
     /// Like [`PoolClient::run`], for a scan that starts before this core's scans of a higher `rank`.
     pub(crate) async fn run_ranked<T: Send + 'static>(
         &self,

@@ -38,9 +38,14 @@ impl Lane {
     }
 
     /// Returns whether the lane's jobs may occupy a worker for a long time.
-    pub(super) fn is_long(self) -> bool {
+    pub(crate) fn is_long(self) -> bool {
         matches!(self.class(), Class::Scan | Class::Background)
     }
+}
+
+/// Returns how many of `workers` may be in one long lane, and in all long lanes together.
+pub(crate) fn long_limits(workers: usize) -> (usize, usize) {
+    ((workers / 2).max(1), (workers - 1).max(1))
 }
 
 /// One worker's choice among lanes, by stride scheduling.

@@ -10,7 +10,7 @@ use std::task::Waker;
 
 use crossbeam_queue::ArrayQueue;
 
-use super::lane::{Lane, StrideScheduler};
+use super::lane::{Lane, StrideScheduler, long_limits};
 use crate::types::Class;
 
 /// The number of jobs that one core may queue in one lane. Further callers wait.
@@ -74,12 +74,8 @@ impl Queues {
             ready: ArrayQueue::new(cores),
             running: AtomicUsize::new(0),
         };
-        Queues {
-            lanes: Lane::ALL.map(lane),
-            long_running: AtomicUsize::new(0),
-            long_lane_max: (workers / 2).max(1),
-            long_max: (workers - 1).max(1),
-        }
+        let (long_lane_max, long_max) = long_limits(workers);
+        Queues { lanes: Lane::ALL.map(lane), long_running: AtomicUsize::new(0), long_lane_max, long_max }
     }
 
     pub(super) fn queue(&self, lane: Lane, core: usize) -> &Queue {

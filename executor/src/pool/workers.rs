@@ -11,6 +11,7 @@ use std::thread::{JoinHandle, Thread};
 use super::lane::{Lane, StrideScheduler};
 use super::queues::{Claim, Queues};
 use super::read_batch::ReadBatches;
+use super::waiters::Waiters;
 use crate::system::affinity::CpuSet;
 use crate::system::clock::monotonic_nanos;
 use crate::system::cpu_share::IN_BACKGROUND_JOB;
@@ -23,6 +24,7 @@ pub(crate) struct Pool {
     /// One per core.
     reads: Vec<ReadBatches>,
     workers: Vec<Worker>,
+    pub(super) waiters: Waiters,
     is_stopping: AtomicBool,
 }
 
@@ -47,6 +49,7 @@ impl Pool {
             queues: Queues::new(cores, count),
             reads: (0..cores).map(|_| ReadBatches::default()).collect(),
             workers: (0..count).map(|_| Worker::default()).collect(),
+            waiters: Waiters::default(),
             is_stopping: AtomicBool::new(false),
         });
         let mut started = PoolThreads { pool: Arc::clone(&pool), threads: Vec::new() };
@@ -164,5 +167,6 @@ impl Drop for PoolThreads {
             // Jobs catch their panics, so there is none to report.
             let _ = thread.join();
         }
+        self.pool.waiters.join();
     }
 }

@@ -70,6 +70,7 @@ impl Sim {
             pauses: Cell::new(0),
             parked: RefCell::default(),
             next_port: Cell::new(0),
+            pool: Default::default(),
             pool_delay: Cell::new(0),
             background_delay: Cell::new((0, 0)),
         }));
@@ -194,6 +195,11 @@ impl Sim {
     /// Limits the total bandwidth of all connections from `from` to `to`. `None` lifts the limit.
     pub fn set_bandwidth(&self, from: SimNode, to: SimNode, bytes_per_second: Option<NonZeroU64>) {
         self.world.set_bandwidth(from.0, to.0, bytes_per_second);
+    }
+
+    /// Gives the node's pool this many threads, and at least one. By default every job gets a thread at once.
+    pub fn limit_pool(&self, node: SimNode, threads: usize) {
+        self.node(node).pool.threads.set(Some(threads.max(1)));
     }
 
     /// Delays the start of every blocking job on the node by `by`, as hanging disk reads would. Log I/O is unaffected.

@@ -17,8 +17,8 @@
 //! Calls such as `spawn_local`, `now` and I/O find their node and core in a thread-local, which the loop sets for each
 //! poll and each drop of a task. No borrow of the world may be held while outside code runs, including wakers.
 //!
-//! Not modelled: parallel cores (all polls share one virtual timeline, so their costs add up), the number of pool
-//! threads, and duplicated or reordered packets (streams are reliable, like TCP).
+//! Not modelled: parallel cores (all polls share one virtual timeline, so their costs add up), and duplicated or
+//! reordered packets (streams are reliable, like TCP).
 
 mod clock;
 mod config;
@@ -27,6 +27,7 @@ mod disk;
 mod driver;
 mod net;
 mod node;
+mod pool;
 mod process;
 mod promise;
 mod task;
@@ -35,8 +36,7 @@ mod tests;
 mod timer;
 mod world;
 
-use crate::types::metrics::{add, decrement};
-use crate::types::{Class, CoreMetrics, LocalFuture};
+use crate::types::CoreMetrics;
 use base::{CoreId, Instant, Prng, UnixTime};
 use std::rc::Rc;
 
@@ -47,10 +47,11 @@ pub(crate) use disk::fs;
 pub use disk::{DiskCounters, SimDisk};
 pub use driver::{Sim, SimNode, current_machine};
 pub(crate) use net::{SimHandoff, SimListener, SimStream};
+pub use pool::sleep_in_job;
+pub(crate) use pool::{blocking, blocking_wait, file_thread};
 pub(crate) use process::{request_shutdown, shutdown_signal};
 pub(crate) use task::{SimTask, spawn_local};
 pub(crate) use timer::{Sleep, sleep_until};
-use world::TraceKind;
 
 /// Returns the current node's monotonic time. The clock may drift, and restarts at a random value with the process.
 pub(crate) fn now() -> Instant {
@@ -82,25 +83,4 @@ pub(crate) fn with_rng<T>(f: impl FnOnce(&mut Prng) -> T) -> T {
 
 pub(crate) fn metrics() -> Rc<CoreMetrics> {
     context::with(|core| core.metrics.clone())
-}
-
-/// Simulates a blocking job. `work` runs in the calling core's context after a delay, even if the future is dropped.
-/// Its result arrives after another delay.
-pub(crate) fn blocking<T: 'static>(class: Class, work: impl FnOnce() -> T + 'static) -> LocalFuture<T> {
-    let core = context::current();
-    let world = core.world.clone();
-    world.record(TraceKind::Blocking, class as u64);
-    let (promise, completion) = promise::promise();
-    let queue_delay = world.config.pool.sample(&mut world.rngs.pool.borrow_mut());
-    let start_delay = queue_delay.saturating_add(core.node.pool_delay.get());
-    let wake_delay = world.config.wake.sample(&mut world.rngs.pool.borrow_mut());
-    let (job_world, index) = (world.clone(), class.index());
-    add(&core.metrics.blocking_total[index], 1);
-    add(&core.metrics.blocking_queued[index], 1);
-    world.run_on(&core.clone(), start_delay, move || {
-        let value = work();
-        decrement(&core.metrics.blocking_queued[index]);
-        job_world.run_on(&core, wake_delay, move || promise.fulfill(value));
-    });
-    Box::pin(completion)
 }

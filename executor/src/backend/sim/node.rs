@@ -2,6 +2,7 @@
 
 use super::clock::Clock;
 use super::disk::Disk;
+use super::pool::Pool;
 use super::process::{Parked, Process};
 use std::cell::{Cell, RefCell};
 use std::net::IpAddr;
@@ -24,6 +25,7 @@ pub(super) struct Node {
     /// Tasks and jobs that became runnable during the pause.
     pub(super) parked: RefCell<Vec<Parked>>,
     pub(super) next_port: Cell<u16>,
+    pub(super) pool: Pool,
     /// An injected delay before each blocking job starts, in nanoseconds.
     pub(super) pool_delay: Cell<u64>,
     /// One in how many polls of background tasks is delayed, and the longest delay in nanoseconds.

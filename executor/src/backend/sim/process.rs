@@ -143,6 +143,7 @@ impl World {
         self.drop_tasks(|core| core.node.index == node.index);
         self.abort_sockets(node.index);
         parked.into_iter().for_each(Parked::discard);
+        node.pool.clear();
         self.apply_exit_to_disk(node, exit);
         self.drop_events(node, exit);
         let _entered = process.cores.first().map(context::enter);

@@ -185,6 +185,24 @@ fn the_seed_determines_the_task_order() {
 }
 
 #[test]
+fn a_full_lane_delays_file_operations_but_no_other_lane() {
+    let (sim, nodes) = world(7, SimConfig::default(), 1);
+    sim.limit_pool(nodes[0], 4);
+    sim.slow_pool(nodes[0], millis(1000));
+    let run = async {
+        let started = crate::now();
+        let _jobs = [(); 6].map(|()| crate::sim::blocking(Class::Background, || ()));
+        crate::blocking(Class::Foreground, || ()).await;
+        let foreground = crate::now();
+        crate::fs::exists("/file").await.expect("no fault");
+        let file = crate::now();
+        crate::blocking_wait(|| crate::sim::sleep_in_job([millis(1000); 2].into_iter())).await;
+        [foreground, file, crate::now()].map(|at| at.since(started).as_secs())
+    };
+    assert_eq!(sim.block_on(nodes[0], run, millis(10_000)), Some([1, 3, 6]));
+}
+
+#[test]
 fn a_slow_pool_delays_blocking_jobs() {
     let (sim, nodes) = world(7, SimConfig::default(), 2);
     sim.slow_pool(nodes[0], millis(500));
