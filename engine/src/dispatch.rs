@@ -11,7 +11,7 @@ use super::lock_index::LockIndex;
 use super::rocks::RocksEngine;
 use super::sim::SimEngine;
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
+    CorruptionReports, DiskBudget, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
     ExternalSstInfo, GcContext, IngestMode, ScrubCursor, SstBuilder, SstFile, TableProperties, Tier, TtlFilter,
     WriteError, WriteMode,
 };
@@ -85,12 +85,16 @@ impl Engine {
     /// After [`EngineError::NoSpace`] the flush may be retried, and the engine accepts writes while it can.
     pub fn flush(&self) -> Result<(), EngineError> {
         let _urgency = if let Engine::Rocks(engine) = self { Some(engine.hurry_flushes()) } else { None };
-        self.flush_within_budget()
+        self.before_durable_change()?;
+        dispatch!(self, engine => engine.flush())
     }
 
-    /// Like [`flush`](Self::flush), but waits for the disk budget.
+    /// Like [`flush`](Self::flush), but waits for the disk budget. Run it with [`executor::blocking_wait`].
     pub fn flush_within_budget(&self) -> Result<(), EngineError> {
         self.before_durable_change()?;
+        if let Engine::Sim(engine) = self {
+            engine.wait_for_budget(engine.memtable_bytes(), DiskBudget::take_for_flush);
+        }
         dispatch!(self, engine => engine.flush())
     }
 
@@ -178,7 +182,7 @@ impl Engine {
     /// Like [`ingest`](Self::ingest), with a choice of what open snapshots see. Blocks.
     pub fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        self.change_files(cf, || dispatch!(self, engine => engine.ingest_with(cf, files, mode)))
+        self.lock_index().change_files(cf, || dispatch!(self, engine => engine.ingest_with(cf, files, mode)))
     }
 
     /// Durably adds SSTs of `source` that lie entirely in `[start, end)` of `cf`, by hard links. Returns their size, or
@@ -189,13 +193,13 @@ impl Engine {
     /// deleted keys, also in open snapshots. Later writes replace them as usual.
     pub fn link_ssts(&self, source: &Engine, cf: Cf, start: &[u8], end: &[u8]) -> Result<Option<u64>, EngineError> {
         self.before_durable_change()?;
-        self.change_files(cf, || match (self, source) {
+        match (self, source) {
             (Engine::Rocks(target), Engine::Rocks(source)) => target.link_ssts(source, cf, start, end),
             (Engine::Sim(target), Engine::Sim(source)) => target.link_ssts(source, cf, start, end),
             (Engine::Hooked(hook), _) => hook.engine().link_ssts(source, cf, start, end),
             (_, Engine::Hooked(hook)) => self.link_ssts(&hook.engine(), cf, start, end),
             _ => Ok(Some(0)),
-        })
+        }
     }
 
     /// Makes compactions begin a new SST at each of `keys`, or a few MiB later.
@@ -210,10 +214,11 @@ impl Engine {
     /// [`Engine::erase`] is the safe way to use it.
     pub fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        self.change_files(cf, || dispatch!(self, engine => engine.delete_files_in_range(cf, start, end)))
+        self.lock_index().change_files(cf, || dispatch!(self, engine => engine.delete_files_in_range(cf, start, end)))
     }
 
-    /// Compacts `[start, end)` of `cf` down to the bottommost level. Blocks for a long time.
+    /// Compacts `[start, end)` of `cf` down to the bottommost level. Waits for the disk budget, so run it with
+    /// [`executor::blocking_wait`].
     pub fn compact(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         dispatch!(self, engine => engine.compact(cf, start, end))
     }
@@ -286,7 +291,7 @@ impl Engine {
     }
 
     /// Rewrites an SST with zstd, or with LZ4 if it has zstd. This is a compaction, so the filters apply. Returns false
-    /// if another compaction has taken the file. Blocks for a long time.
+    /// if another compaction has taken the file. Blocks like [`compact`](Self::compact).
     pub fn recompress(&self, sst: &crate::SstUsage) -> Result<bool, EngineError> {
         self.rewrite_sst(sst, !sst.is_zstd)
     }
@@ -317,7 +322,7 @@ impl Engine {
     /// Open snapshots keep the old state. Blocks; writes with [`WriteMode::Core`] are rejected meanwhile.
     pub fn drop_sst_files(&self, numbers: &[u64]) -> Result<(), EngineError> {
         self.before_durable_change()?;
-        self.change_files(Cf::Lock, || dispatch!(self, engine => engine.drop_sst_files(numbers)))
+        self.lock_index().change_files(Cf::Lock, || dispatch!(self, engine => engine.drop_sst_files(numbers)))
     }
 
     /// Flushes, stops background work and rejects further writes. The files and the lock are released with the last
@@ -387,11 +392,6 @@ impl Engine {
 
     fn lock_index(&self) -> Arc<LockIndex> {
         dispatch!(self, engine => engine.lock_index().clone())
-    }
-
-    /// Runs a call that adds or removes SSTs of `cf`.
-    fn change_files<T>(&self, cf: Cf, change: impl FnOnce() -> T) -> T {
-        if cf == Cf::Lock { self.lock_index().disable_for(change) } else { change() }
     }
 
     fn before_durable_change(&self) -> Result<(), EngineError> {

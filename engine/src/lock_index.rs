@@ -151,6 +151,11 @@ impl LockIndex {
         result
     }
 
+    /// Runs a call that adds or removes SSTs of `cf`.
+    pub(crate) fn change_files<T>(&self, cf: Cf, change: impl FnOnce() -> T) -> T {
+        if cf == Cf::Lock { self.disable_for(change) } else { change() }
+    }
+
     /// Enables the index with the keys that `read` finds in a new snapshot. Returns whether that has succeeded.
     pub(crate) fn load<I: Iterator<Item = Result<Vec<u8>, ReadError>>>(
         &self,

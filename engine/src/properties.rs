@@ -44,6 +44,9 @@ pub struct TableProperties {
     shared: Vec<u32>,
     #[prost(bytes = "bytes", repeated, tag = "9")]
     suffixes: Vec<Bytes>,
+    /// The size of the `old_records`; 0 in the files of release 0.3.0.
+    #[prost(uint64, tag = "10")]
+    pub old_bytes: u64,
 }
 
 impl TableProperties {
@@ -92,7 +95,10 @@ impl Collector {
             table.min_ts = Some(table.min_ts.map_or(ts.0, |min| min.min(ts.0)));
             table.max_ts = table.max_ts.max(Some(ts.0));
             let is_old = || value.first() != Some(&PUT_TAG) || table.last.starts_with(row);
-            table.old_records += u64::from(self.cf == Cf::Write && is_old());
+            if self.cf == Cf::Write && is_old() {
+                table.old_records += 1;
+                table.old_bytes += entry_bytes(key, value);
+            }
         }
         if is_sampled(key, value, table.sample_interval) {
             let shared = key.iter().zip(&self.last_sampled).take_while(|(a, b)| a == b).count();
@@ -131,7 +137,8 @@ mod tests {
         let counts = b"\x18\x02\x20\x01\x28\x07\x30\x09\x38\x01\x42\x02\x00\x11\x4A\x12";
         let stored =
             [&b"\x0A\x12"[..], &version(9), b"\x12\x12", &version(7), counts, &version(9), b"\x4A\x01\xF8"].concat();
-        assert_eq!(collector.encode(), stored);
+        // Release 0.3.0 writes all but the last field.
+        assert_eq!(collector.encode(), [&stored[..], b"\x50\x12"].concat());
         let decoded = TableProperties::decode(&stored[..]).expect("decodes");
         assert_eq!(Vec::from_iter(decoded.sampled_keys()), [version(9), version(7)]);
     }

@@ -103,7 +103,8 @@ impl RocksEngine {
                 return Ok((bytes == 0).then_some(0));
             }
             let _guard = self.start_blocking_call();
-            let is_linked = basalt_link_commit(raw(&target), prepared, &mut error);
+            let is_linked =
+                self.lock_index().change_files(cf, || basalt_link_commit(raw(&target), prepared, &mut error));
             take_error(error).map_or(Ok(is_linked.then_some(bytes)), |message| Err(EngineError::Failed(message)))
         }
     }

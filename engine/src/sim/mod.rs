@@ -17,15 +17,16 @@ mod read;
 mod store;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
 
-use base::Prng;
+use base::{Instant, Prng};
 use bytes::Bytes;
 use mvcc::Cf;
 
 use super::lock_index::LockIndex;
 use super::{
-    CorruptionReports, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, IngestMode,
+    CorruptionReports, DiskBudget, EncodedBatch, EngineError, EngineStats, GcContext, GetResult, Horizons, IngestMode,
     TableProperties, Tier, TtlFilter, WriteError, WriteMode,
 };
 
@@ -136,6 +137,7 @@ struct Shared {
     disk: SimEngineDisk,
     store: Mutex<Store>,
     gc: Arc<GcContext>,
+    budget: OnceLock<Arc<DiskBudget>>,
 }
 
 impl Shared {
@@ -174,7 +176,13 @@ impl SimEngine {
         };
         let gc = Arc::new(GcContext::new(Horizons::open(file.as_deref(), file.is_none(), Box::new(persist))));
         Ok(SimEngine {
-            shared: Arc::new(Shared { disk: disk.clone(), store: Mutex::new(store), gc, lock_index: Arc::default() }),
+            shared: Arc::new(Shared {
+                disk: disk.clone(),
+                store: Mutex::new(store),
+                gc,
+                lock_index: Arc::default(),
+                budget: OnceLock::new(),
+            }),
         })
     }
 
@@ -191,6 +199,19 @@ impl SimEngine {
     /// Lets compactions expire raw values.
     pub fn set_ttl_filter(&self, filter: TtlFilter) {
         self.shared.lock().ttl = Some(filter);
+    }
+
+    /// Makes the simulator's jobs that flush or compact wait for `budget`. Only the first call has an effect.
+    pub fn set_disk_budget(&self, budget: Arc<DiskBudget>) {
+        self.shared.budget.get_or_init(|| budget);
+    }
+
+    /// Delays the running job until it has taken `bytes`. That happens in pieces, so a flush can become urgent halfway.
+    pub(crate) fn wait_for_budget(&self, bytes: u64, take: fn(&DiskBudget, Instant, u64) -> Duration) {
+        const PIECE_BYTES: u64 = 4096;
+        let Some(budget) = self.shared.budget.get().cloned() else { return };
+        let pieces = (0..bytes).step_by(PIECE_BYTES as usize).map(move |done| PIECE_BYTES.min(bytes - done));
+        executor::sim::sleep_in_job(pieces.map(move |piece| take(&budget, executor::now(), piece)));
     }
 
     /// Makes the statistics report this many overlapping level-0 files.
@@ -285,7 +306,10 @@ impl SimEngine {
         let history = source.shared.disk.lock().history(cf, start, end);
         let mut store = self.shared.lock();
         store.check_writable()?;
-        Ok(store.link(cf, history, &mut self.shared.disk.lock()))
+        if history.is_empty() {
+            return Ok(Some(0));
+        }
+        Ok(self.lock_index().change_files(cf, || store.link(cf, history, &mut self.shared.disk.lock())))
     }
 
     pub(crate) fn delete_files_in_range(&self, cf: Cf, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
@@ -302,6 +326,7 @@ impl SimEngine {
         disk.check_space()?;
         store.make_durable(&mut disk);
         disk.compact(cf, start, end);
+        self.wait_for_budget(disk.bytes_in(cf, start, end), DiskBudget::take);
         if cf == Cf::Write {
             store.run_gc_filter(start, end, self.shared.gc.filter(), false, &mut disk);
         } else if cf == Cf::Default {

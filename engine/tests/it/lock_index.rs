@@ -111,3 +111,20 @@ fn unlocked_keys_and_released_locks_cost_no_call_of_rocksdb() {
     assert!(!engine.has_lock_index() && engine.load_lock_index(1 << 20));
     assert_eq!(self::view(&engine).get(Cf::Lock, b"b"), Ok(Some("held".into())), "the lock has reappeared");
 }
+
+#[test]
+fn a_link_disables_the_index_only_if_it_brings_locks() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [source, target] = dirs.each_ref().map(|dir| {
+        Engine::from(RocksEngine::open(dir.path(), &BlockCache::new(1 << 20), &RocksOptions::default()).expect("opens"))
+    });
+    let mut batch = EncodedBatch::new();
+    batch.put_data(Cf::Lock, b"b", b"held");
+    source.write(batch, WriteMode::Blocking).expect("written");
+    source.flush().expect("flushed");
+    assert!(target.load_lock_index(1 << 20));
+    assert_eq!(target.link_ssts(&source, Cf::Lock, b"zc", b"zd"), Ok(Some(0)));
+    assert!(target.has_lock_index());
+    assert!(target.link_ssts(&source, Cf::Lock, b"za", b"zc").expect("linked") > Some(0));
+    assert_eq!(view(&target).get(Cf::Lock, b"b"), Ok(Some("held".into())));
+}
