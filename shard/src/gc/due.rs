@@ -60,12 +60,14 @@ pub(crate) async fn due_regions(shard: &Shard, safe_points: &SafePoints) -> (Vec
 
 /// Returns a region's estimated bytes of garbage, if a sweep is due.
 pub(crate) fn due_bytes(shard: &Shard, peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
-    let meta = &peer.meta;
-    let safe_point = safe_points.for_range(&meta.region.start_key, &meta.region.end_key);
-    if safe_point == 0 || !is_collectable(shard, peer) || executor::now() < peer.activity.garbage.retry_at {
-        return None;
-    }
-    due_bytes_at(shard, peer, safe_point)
+    due_bytes_at(shard, peer, safe_point_for_sweep(shard, peer, safe_points)?)
+}
+
+/// Returns the region's safe point, if a sweep may start.
+pub(super) fn safe_point_for_sweep(shard: &Shard, peer: &PeerState, safe_points: &SafePoints) -> Option<u64> {
+    let safe_point = safe_points.for_range(&peer.meta.region.start_key, &peer.meta.region.end_key);
+    (safe_point > 0 && is_collectable(shard, peer) && executor::now() >= peer.activity.garbage.retry_at)
+        .then_some(safe_point)
 }
 
 /// Returns the estimated bytes of garbage at `safe_point`, if they justify a sweep.

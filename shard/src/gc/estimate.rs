@@ -1,4 +1,4 @@
-//! Estimates a large region's garbage from SST properties, which saves the sweep after a snapshot, merge or import.
+//! Estimates a large region's garbage from SST properties, which postpones the sweep after a snapshot, merge or import.
 
 use std::cmp::Reverse;
 
@@ -38,12 +38,17 @@ fn forecast(mut tables: Vec<TableProperties>, range: &EngineRange, region_bytes:
     tables.retain(|table| table.first < range.1 && range.0 <= table.last);
     tables.sort_by_key(|table| Reverse(table.entries));
     let (mut base, mut records, mut old_records) = (Vec::<&TableProperties>::new(), 0, 0);
+    let mut old_bytes = 0;
     for table in &tables {
         let entries = entries_in(table, range);
         // The old records of a shared table may all belong to this region.
         old_records += table.old_records.min(entries);
+        let bytes = sampled_in(table, range) * table.sample_interval;
+        // The sample may understate the bytes in the range.
+        old_bytes += table.old_bytes.min(2 * bytes);
         if base.iter().any(|other| other.first <= table.last && table.first <= other.last) {
             old_records += entries;
+            old_bytes += bytes;
         } else {
             records += entries;
             base.push(table);
@@ -54,7 +59,8 @@ fn forecast(mut tables: Vec<TableProperties>, range: &EngineRange, region_bytes:
         first_ts: tables.iter().filter_map(|table| table.min_ts).min().unwrap_or(0).min(now_ts),
         // One record from the far future must not postpone all the garbage.
         last_ts: tables.iter().filter_map(|table| table.max_ts).max().unwrap_or(0).min(now_ts),
-        bytes: old_records.saturating_mul(region_bytes.div_ceil(records.max(1))),
+        // The average size covers values in the default CF. Only a sweep can show that there is no garbage.
+        bytes: old_records.saturating_mul(region_bytes.div_ceil(records.max(1))).max(old_bytes).max(1),
     });
     forecast
 }
@@ -82,7 +88,7 @@ mod tests {
             table
         };
         for (tables, expected) in [
-            (&[(1, 2, 50, 0), (3, 4, 50, 0), (8, 9, 50, 50)][..], 0),
+            (&[(1, 2, 50, 0), (3, 4, 50, 0), (8, 9, 50, 50)][..], 1),
             (&[(1, 2, 50, 0), (3, 4, 50, 20)], 200),
             // Ten deletes also free the ten records below them.
             (&[(2, 3, 10, 10), (1, 4, 100, 0)], 200),

@@ -2,6 +2,7 @@
 
 pub(crate) mod due;
 mod estimate;
+mod patrol;
 pub(crate) mod safe_point;
 mod sweep;
 pub(crate) mod worker;

@@ -12,15 +12,16 @@
 //!
 //! The engine orders GC batches with all other writes, so a crash leaves a prefix, and a later sweep repeats the lost
 //! deletions. Replayed entries restore their writes in the original order, which yields a valid state from before or
-//! during the sweep. A region that arrives by migration or snapshot is swept once, unless its SST properties show
-//! little garbage.
+//! during the sweep. A region that arrives by migration or snapshot is swept once; its SST properties decide
+//! how soon.
 //!
 //! A batch is written only while its peer is serving, and only to the data that it was planned for (see `sweep`). A
 //! migration or snapshot that has read the data earlier merely carries some garbage along.
 //!
-//! A sweep reads the whole region. It starts only if the region's estimated garbage reaches a tenth of its size, reads
-//! skip many versions, or the region is small. Reads and deletions share one rate limit per node. The GC horizon is
-//! raised before each deletion, so requests that would need the deleted versions are refused.
+//! A sweep reads the whole region. It is due if the region's estimated garbage reaches a tenth of its size, reads
+//! skip many versions, or the region is small. The `patrol` reaches the others in the end. Reads and deletions share one
+//! rate limit per node. The GC horizon is raised before each deletion, so requests that would need the deleted
+//! versions are refused.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -38,6 +39,7 @@ use mvcc::txn::{Sweep, TimeStamp, key};
 
 use crate::gc::due::{due_bytes, due_regions};
 use crate::gc::estimate::{estimate, needs_estimate};
+use crate::gc::patrol::Patrol;
 use crate::gc::sweep::Sweeper;
 use crate::state::{Background, Check, Shard, StatsInput};
 use crate::types::{InjectedBug, TaskError, add};
@@ -62,6 +64,7 @@ impl GcWorker {
     /// Runs the GC worker until the shard closes.
     pub(crate) async fn run(self) {
         let (mut due, mut backlog) = (VecDeque::new(), None);
+        let mut patrol = Patrol::new(&self.shard);
         // `round` holds the safe points from which `due` was last computed.
         let (garbage, mut round) = (self.shard.ctx.engine.gc_context(), Arc::<SafePoints>::default());
         while !self.shard.run_state.is_closing() {
@@ -78,9 +81,18 @@ impl GcWorker {
             } else if let Some(keys) = Some(garbage.take_deferred_keys()).filter(|keys| !keys.is_empty()) {
                 self.collect_keys(keys, &safe_points).await
             } else if let Some(region) = hot().or_else(|| due.pop_front()) {
-                self.collect_region(region, &safe_points).await
+                let is_due = self
+                    .shard
+                    .peers
+                    .find(region)
+                    .is_ok_and(|peer| due_bytes(&self.shard, &peer, &safe_points).is_some());
+                if is_due { self.collect_region(region, &safe_points).await } else { Ok(()) }
             } else {
                 drop(backlog.take());
+                let patrolled = match patrol.next_region(&self.shard, &safe_points) {
+                    Some(region) => self.collect_region(region, &safe_points).await,
+                    None => Ok(()),
+                };
                 // A replica that is catching up always has new garbage, so pause between rounds.
                 if round == safe_points {
                     self.wait_for_gc_work().await;
@@ -92,7 +104,7 @@ impl GcWorker {
                 (due, bytes) = due_regions(&self.shard, &round).await;
                 let ctx = &self.shard.ctx;
                 backlog = ctx.config.gc.follows_backlog.then(|| ctx.resources.gc_backlog.add(bytes));
-                Ok(())
+                patrolled
             };
             if let Err(error) = result {
                 tracing::warn!(shard = self.shard.ctx.id.0, %error, "failed to collect garbage; retrying later");
@@ -108,13 +120,12 @@ impl GcWorker {
         }
     }
 
-    /// Sweeps `region` if it is still due, and replaces its garbage estimate with the sweep's. A large region
+    /// Sweeps `region`, and replaces its garbage estimate with the sweep's. A large region
     /// without an estimate only gets one, and may be due in the next round.
     async fn collect_region(&self, region: RegionId, safe_points: &SafePoints) -> Result<(), TaskError> {
         let (range, row_bytes, records, is_estimated) = {
             let mut peers = self.shard.peers.borrow_mut();
-            let Some(peer) = peers.get_mut(&region).filter(|peer| due_bytes(&self.shard, peer, safe_points).is_some())
-            else {
+            let Some(peer) = peers.get_mut(&region) else {
                 return Ok(());
             };
             let is_estimated = needs_estimate(&self.shard, &peer.meta);

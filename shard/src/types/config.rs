@@ -318,6 +318,9 @@ pub struct GcConfig {
     /// Whether GC exceeds that rate in proportion to the garbage that is due.
     #[default(true)]
     pub follows_backlog: bool,
+    /// The time in which a shard sweeps one full-sized region that is not due. By default 32 shards read 9 MiB/s for that.
+    #[default(Duration::from_secs(900))]
+    pub patrol_interval: Duration,
     /// Records that a sweep scans per blocking-pool job. The default takes a few milliseconds from memory.
     #[default(4096)]
     pub slice_records: u64,
