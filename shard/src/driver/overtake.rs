@@ -45,6 +45,11 @@ impl Overtaker {
         self.mark.is_some()
     }
 
+    /// Returns whether a write has been overtaken since the last turn ended.
+    pub(super) fn has_stepped(&self) -> bool {
+        self.since.is_some()
+    }
+
     /// Returns when to overtake a log write that starts now, if at all.
     pub(super) fn start_time(shard: &Shard) -> Option<Instant> {
         let is_possible = shard.ctx.resources.version_gate.is_open() && !shard.ctx.links.borrow().is_empty();

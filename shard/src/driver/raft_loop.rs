@@ -159,8 +159,11 @@ impl RaftLoop {
                 continue;
             };
             futures_util::select_biased! {
-                () = inbox.notified().fuse() => {}
-                () = executor::sleep_until(due).fuse() => if held_until.is_none() { self.log.seal().await? },
+                () = inbox.notified().fuse() => continue,
+                () = executor::sleep_until(due).fuse() => {}
+            }
+            if held_until.is_none() && self.seal_log().await? {
+                return Ok(Vec::new());
             }
         }
     }

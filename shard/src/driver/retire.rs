@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::ShardId;
-use executor::Class;
 
 use crate::driver::raft_loop::close;
 use crate::router::core::CoreHost;
@@ -49,7 +48,7 @@ pub async fn retire_shard(host: &CoreHost, id: ShardId) -> Result<(), RegionErro
         let engine = shard.ctx.engine.clone();
         drop(shard);
         // The engine holds nothing that is still needed.
-        let _ = executor::blocking(Class::Background, move || engine.close()).await;
+        let _ = executor::blocking_wait(move || engine.close()).await;
     };
     host.run_on(host.core_of(id), stop).await.ok_or(RegionError::Closing)
 }

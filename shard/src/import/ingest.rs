@@ -124,7 +124,7 @@ async fn compact_if_small(shard: &Shard) {
         let is_small = engine.disk_bytes() < bytes_max;
         [Cf::Default, Cf::Write].into_iter().filter(|_| is_small).try_for_each(|cf| engine.compact(cf, b"", b""))
     };
-    if let Err(error) = executor::blocking(Class::Background, work).await {
+    if let Err(error) = executor::blocking_wait(work).await {
         tracing::warn!(%error, "failed to compact a shard before an import");
     }
 }

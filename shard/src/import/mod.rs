@@ -127,7 +127,7 @@ pub async fn compact(host: &CoreHost, start: Vec<u8>, end: Vec<u8>) -> Result<()
                     executor::sleep(TRANSITION_WAIT).await;
                 };
                 let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
-                executor::blocking(Class::Background, work).await
+                executor::blocking_wait(work).await
             });
             // A drained shard may have been removed meanwhile.
             task.await.or_else(|error| if error == EngineError::Closed && index > 0 { Ok(()) } else { Err(error) })?;

@@ -314,7 +314,7 @@ impl Maintenance {
         });
         let (engine, (start, end)) = (self.shard.ctx.engine.clone(), range.clone());
         let work = move || Cf::DATA.into_iter().try_for_each(|cf| engine.compact(cf, &start, &end));
-        if let Err(error) = executor::blocking(Class::Background, work).await {
+        if let Err(error) = executor::blocking_wait(work).await {
             tracing::warn!(shard = self.shard.ctx.id.0, %error, "failed to compact a range with dead data");
         }
         add(&self.shard.ctx.metrics.compactions_total, 1);

@@ -56,7 +56,7 @@ async fn rewrite(shard: &Shard, sst: SstUsage) -> Option<Result<bool, EngineErro
     };
     base::rare::reached("SST rewritten for encryption");
     let engine = ctx.engine.clone();
-    let rewritten = executor::blocking(Class::Background, move || engine.rewrite_sst(&sst, sst.is_zstd)).await;
+    let rewritten = executor::blocking_wait(move || engine.rewrite_sst(&sst, sst.is_zstd)).await;
     // The shared snapshot's iterators would keep the plain file on disk.
     shard.read_cache.release_snapshot();
     let now = executor::now();

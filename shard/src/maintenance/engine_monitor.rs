@@ -30,7 +30,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
             engine.pause_failing_compactions(&stats);
             stats
         };
-        // Slow flushes may occupy all background threads.
+        // Flow control must not queue behind background work.
         let stats = executor::blocking(Class::Foreground, poll).await;
         let now = executor::now();
         // On a full disk, throttling would refuse the deletes that let compactions run again.
@@ -47,10 +47,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
             (next_flush, flushed_for_scans) = (now + period, stats.slow_scans);
             let engine = shard.ctx.engine.clone();
             // The Raft loop's next flush reports and handles a persistent failure.
-            executor::spawn_local(
-                Class::Background,
-                executor::blocking(Class::Background, move || drop(engine.flush())),
-            );
+            executor::spawn_local(Class::Background, executor::blocking_wait(move || drop(engine.flush())));
         }
         futures_util::select_biased! {
             () = shard.run_state.wait_for_wake(Background::EngineMonitor).fuse() => {}

@@ -19,9 +19,10 @@ use crate::types::TaskError;
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
 /// How long the peer appends again after the quorum has needed it.
 const CATCH_UP: Duration = Duration::from_secs(2);
-/// A rebuild may take this long, plus the region's size at `SLOWEST_SNAPSHOT` bytes per second.
-const TIMEOUT_MIN: Duration = Duration::from_secs(30);
-const SLOWEST_SNAPSHOT: u64 = 1 << 20;
+/// How long the peer requests snapshots. It then waits only for one that is already arriving.
+const REQUEST_PERIOD: Duration = Duration::from_secs(30);
+/// How long the shard may lack the peer, as it does while it ingests the snapshot.
+const ABSENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Serves `Rebuild`, and must run to its end. Returns when a new state of the peer serves. A migration has the same
 /// effect as the snapshot, so the caller must compare the replicas again.
@@ -39,7 +40,7 @@ pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), Task
             ));
         }
         peer.consistency.is_rebuilding = true;
-        Ok(executor::now() + TIMEOUT_MIN + Duration::from_secs(peer.meta.approximate_bytes / SLOWEST_SNAPSHOT))
+        Ok(executor::now() + REQUEST_PERIOD)
     })?;
     tracing::warn!(%region, sources = ?request.sources, "rebuilding a replica");
     let result = wait_for_snapshot(shard, request, deadline).await;
@@ -52,11 +53,20 @@ pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), Task
 
 async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: Instant) -> Result<(), TaskError> {
     let (region, mut was_waiting) = (RegionId(request.region.id), false);
-    while executor::now() < deadline && !shard.run_state.is_closing() {
+    let mut seen_at = executor::now();
+    while !shard.run_state.is_closing() {
         let state = |peer: &PeerState| (peer.phase, peer.consistency.is_rebuilding, peer.repair.waits_until);
         let state = shard.peers.borrow().get(&region).map(state);
+        let now = executor::now();
+        seen_at = state.map_or(seen_at, |_| now);
         match state {
             Some((Phase::Serving, false, _)) => return Ok(()),
+            // The snapshot is being installed.
+            Some((Phase::Stopped | Phase::Inactive, ..)) => {}
+            None if now.since(seen_at) < ABSENCE_MAX => {}
+            // It is still arriving.
+            Some((_, _, Some(until))) if (deadline..until).contains(&now) => {}
+            _ if now >= deadline => break,
             Some((Phase::Serving, true, None)) if was_waiting => {
                 was_waiting = false;
                 executor::sleep(CATCH_UP).await;
@@ -65,12 +75,11 @@ async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: In
                 was_waiting = true;
                 keep_awake(shard, region);
                 with_peer(shard, request, |peer| {
-                    peer.repair.waits_until = Some(deadline);
+                    peer.repair.waits_until = peer.repair.waits_until.max(Some(deadline));
                     request_snapshot(shard, peer, &request.sources);
                     Ok(())
                 })?;
             }
-            // The snapshot is being installed.
             _ => {}
         }
         executor::sleep(REQUEST_PAUSE).await;

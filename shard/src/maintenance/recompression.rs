@@ -65,7 +65,7 @@ async fn try_rewrite(shard: &Shard, sst: SstUsage, deadline: Instant) -> bool {
     }
     base::rare::reached("SST recompressed");
     let engine = ctx.engine.clone();
-    match executor::blocking(Class::Background, move || engine.recompress(&sst)).await {
+    match executor::blocking_wait(move || engine.recompress(&sst)).await {
         Ok(false) => {}
         Ok(true) if sst.is_zstd => add(&ctx.metrics.hot_rewritten_bytes_total, sst.bytes),
         Ok(true) => add(&ctx.metrics.cold_rewritten_bytes_total, sst.bytes),

@@ -21,6 +21,7 @@ use mvcc::Cf;
 
 use crate::maintenance::gaps::TakenRanges;
 use crate::peer::{Health, PeerMeta, PeerState, Phase, backoff};
+use crate::snapshot::progress::REQUEST_TIMEOUT;
 use crate::state::{CorruptFile, EngineInput, PeerInput, Shard};
 use crate::types::{InjectedBug, RegionError, ShardFailure, add, engine_failed, put_event};
 
@@ -29,11 +30,6 @@ const REQUESTS_MAX: usize = 2;
 
 /// Time between two requests for a snapshot.
 const REQUEST_PAUSE: Duration = Duration::from_millis(300);
-
-/// A peer waits this long for a snapshot, plus its size at `SLOWEST_SNAPSHOT` bytes per second.
-const WAIT_MIN: Duration = Duration::from_secs(5);
-
-const SLOWEST_SNAPSHOT: u64 = 4 << 20;
 
 /// How long a peer avoids the leadership after a read has hit corruption, even if the SST is not identified.
 const SUSPECT_PERIOD: Duration = Duration::from_secs(10);
@@ -162,10 +158,7 @@ fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     let donor = candidates[peer.repair.failed_requests as usize % candidates.len()];
     let Some((store, request)) = peer.snapshot_request_to(donor) else { return false };
     peer.repair.has_donor = has_donor;
-    // The donor's shard may divide its rate limit among four snapshots. A rate of 0 is unlimited.
-    let rate = Some(shard.ctx.resources.snapshot_io.rate() / 4).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
-    let limit = WAIT_MIN + Duration::from_secs(peer.meta.approximate_bytes / rate.min(SLOWEST_SNAPSHOT));
-    peer.repair.waits_until.get_or_insert(now + limit);
+    peer.repair.waits_until.get_or_insert(now + REQUEST_TIMEOUT);
     peer.repair.next_snapshot_request = now + REQUEST_PAUSE;
     shard.ctx.transport.send_raft(store, request);
     true
@@ -198,7 +191,7 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
     let (shard, engine, dropped) = (shard.clone(), shard.ctx.engine.clone(), numbers.clone());
 
     executor::spawn_local(Class::Background, async move {
-        let result = executor::blocking(Class::Background, move || engine.drop_sst_files(&dropped)).await;
+        let result = executor::blocking_wait(move || engine.drop_sst_files(&dropped)).await;
         shard.inbox.push(EngineInput::SstOpFinished(result));
     });
     Some(numbers)

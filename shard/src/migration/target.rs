@@ -67,7 +67,7 @@ pub(crate) async fn receive(
 /// Makes the received data durable.
 pub(crate) async fn flush(shard: &Rc<Shard>) -> Result<(), MigrationError> {
     let engine = shard.ctx.engine.clone();
-    let flushed = executor::blocking(Class::Background, move || engine.flush()).await;
+    let flushed = executor::blocking_wait(move || engine.flush()).await;
     flushed.map_err(|error| MigrationError::Failed(error.to_string()))
 }
 

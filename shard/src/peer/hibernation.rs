@@ -17,6 +17,7 @@ use base::{Instant, PeerId, StoreId};
 use raftstore::Input as RaftInput;
 
 use crate::peer::agreement::Offer;
+use crate::peer::cut_off::CutOff;
 use crate::peer::force::Force;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::{PeerState, Phase};
@@ -98,6 +99,7 @@ pub(crate) struct Hibernation {
     /// This follower's leader has asked to hibernate in this term, so its silence need not mean that it is gone.
     pub(super) was_asked: bool,
     pub(super) woken_at: Instant,
+    pub(super) cut_off: CutOff,
     /// The peer is queued only for the state of its links, and goes back to sleep if they recover.
     is_queued_for_links: bool,
     /// A request has queued an input that wakes the peer.
@@ -131,7 +133,7 @@ impl Hibernation {
 
     /// Forgets the agreements after a change of term or leader.
     pub(crate) fn reset(&mut self) {
-        self.was_asked = false;
+        (self.was_asked, self.cut_off) = (false, CutOff::default());
         self.postpone();
     }
 }
@@ -151,7 +153,10 @@ impl PeerState {
         self.hibernation.calm_ticks = self.hibernation.calm_ticks.saturating_add(1);
         self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
         let idle_timeouts = self.hibernation.idle_ticks / ctx.config.raft.election_ticks;
-        if self.hibernation.was_asked {
+        self.tick_backoff(ctx);
+        // A learner never campaigns, so it would otherwise call a lost leader on every tick.
+        let is_call_due = self.hibernation.idle_ticks.is_multiple_of(self.backoff_ticks(ctx) + 1);
+        if self.hibernation.was_asked && is_call_due {
             self.wake_silent_leader(ctx);
         }
         if self.role.leader.is_none() && has_backlog && idle_timeouts >= SEARCH_TIMEOUTS {

@@ -4,6 +4,7 @@ mod agreement;
 pub(crate) mod apply_hash;
 pub(crate) mod checks;
 pub(crate) mod comparison;
+mod cut_off;
 pub(crate) mod data_hash;
 pub(crate) mod force;
 mod health;

@@ -36,7 +36,7 @@ pub(crate) struct PeerRepair {
     pub(crate) suspect_until: Instant,
     /// The reports that are not empty, by sender. A follower keeps only its leader's.
     pub(super) reports: BTreeMap<u64, HealthReport>,
-    /// The deadline of its snapshot request.
+    /// The deadline of its snapshot request, which an arriving snapshot postpones.
     pub(crate) waits_until: Option<Instant>,
     /// The last request went to an intact peer.
     pub(crate) has_donor: bool,

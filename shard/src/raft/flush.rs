@@ -169,7 +169,7 @@ impl Flusher {
         (is_large && !is_transactional).then_some(FlushReason::Memtables)
     }
 
-    /// Starts a flush on the blocking pool, for all waiting actions. Its result arrives through the inbox.
+    /// Starts a flush on a thread of its own, for all waiting actions. Its result arrives through the inbox.
     fn start(&mut self, shard: &Rc<Shard>, reason: FlushReason, log: &LogWriter) {
         let running = self.running.replace(std::mem::take(&mut self.waiting));
         assert!(running.is_none(), "flushes must not overlap");
@@ -187,7 +187,10 @@ impl Flusher {
             publish_bounds(&shard).await;
             let skip = reason == FlushReason::Log && shard.ctx.config.is_injected(InjectedBug::FlushLoggedButNotDone);
             let work = move || if skip { Ok(0) } else { engine.flush_within_budget().map(|()| engine.disk_bytes()) };
-            let result = executor::blocking(Class::Background, work).await;
+            let result = match shard.ctx.config.is_injected(InjectedBug::FlushHoldsPoolThread) {
+                true => executor::blocking(Class::Background, work).await,
+                false => executor::blocking_wait(work).await,
+            };
             if let Some(applied) = applied.filter(|_| result.is_ok()) {
                 log.retain(needed_entries(&shard, &applied), shard.ctx.config.log_retention_bytes);
                 // Notify the log directly: the Raft loop may be blocked until the log can free space.
@@ -236,7 +239,7 @@ fn first_flush_bytes(limit: u64, shard: base::ShardId) -> u64 {
 /// replays the log.
 pub(crate) async fn final_flush(shard: &Shard, last_event: u64, log: &LogWriter) -> Result<(), ShardFailure> {
     let (applied, engine) = (flush_marks(shard), shard.ctx.engine.clone());
-    match executor::blocking(Class::Background, move || engine.flush()).await {
+    match executor::blocking_wait(move || engine.flush()).await {
         Err(EngineError::NoSpace(error)) => {
             tracing::warn!(shard = shard.ctx.id.0, %error, "skipped the final flush: the disk is full")
         }
@@ -274,13 +277,13 @@ fn needed_entries(shard: &Shard, flushed: &[FlushMark]) -> Vec<(RegionId, u64)> 
     needed
 }
 
-/// Runs `work` on the blocking pool, and retries while the disk is full.
+/// Runs `work` on a thread of its own, and retries while the disk is full.
 pub(crate) async fn retry_on_no_space(
     work: impl Fn() -> Result<(), EngineError> + Clone + Send + 'static,
 ) -> Result<(), EngineError> {
     let mut has_warned = false;
     loop {
-        match executor::blocking(Class::Background, work.clone()).await {
+        match executor::blocking_wait(work.clone()).await {
             Err(EngineError::NoSpace(error)) => {
                 if !std::mem::replace(&mut has_warned, true) {
                     tracing::warn!(%error, "the engine is waiting for free disk space");

@@ -76,8 +76,8 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     let slow_leader_ticks = ctx.config.raft.election_ticks * peer.ticks_skipped_by_leader(ctx);
     // An intact peer campaigns first. This one must still campaign in the end, because it may have the longest log.
     let repair_ticks = ctx.config.raft.election_ticks * u32::from(peer.is_under_repair() && !peer.is_leader());
-    peer.raft
-        .set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + slow_leader_ticks + repair_ticks);
+    let extra_ticks = slow_leader_ticks + repair_ticks + peer.backoff_ticks(ctx);
+    peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + extra_ticks);
     if !peer.delays_heartbeat(ctx) {
         peer.raft.handle(RaftInput::Tick);
     }
@@ -159,6 +159,10 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if peer.phase != Phase::Serving || message.from != from.id || peer.meta.region.peers.len() == 1 {
         return;
     }
+    if message.msg_type() == MessageType::MsgRequestPreVote && peer.sleeps_through(&shard.ctx, &message) {
+        return;
+    }
+    peer.end_backoff();
     let is_from_leader = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
     if is_from_leader && message.term >= peer.role.term {
         peer.role.leader_seen_at = executor::now();

@@ -6,6 +6,7 @@
 
 pub(crate) mod format;
 pub(crate) mod install;
+pub(crate) mod progress;
 pub(crate) mod receive;
 pub(crate) mod send;
 

@@ -8,6 +8,7 @@ use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use engine::{SstBuilder, data_range};
 use executor::Class;
+use futures_util::FutureExt as _;
 use mvcc::Cf;
 use prost::Message as _;
 use proto::rpc::{Inbound, Status};
@@ -20,10 +21,8 @@ use crate::router::control::{CoordinatorMessage, ShardMessage, SnapshotMessage};
 use crate::router::core::CoreHost;
 use crate::router::message::{Reply, reply};
 use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
+use crate::snapshot::progress::{IDLE_TIMEOUT, until_outdated};
 use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, TaskError};
-
-/// The receiver aborts and frees the range after waiting this long without any data, even part of a chunk.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An SST of incompressible data is written in this many batches.
 const BATCHES_PER_SST: u64 = 8;
@@ -87,12 +86,19 @@ pub async fn receive(
     let first = first.ok_or_else(|| Status::invalid_argument("the first snapshot chunk has no Raft message"))?;
     host.node.resources.removed_stores.check(first.from_peer)?;
     let mut incoming = start_receiving(host, &first).await?;
-    receive_chunks(host, &mut incoming, &mut chunks).await?;
-    // The sender may have been removed during the transfer.
-    host.node.resources.removed_stores.check(first.from_peer)?;
-    // Spawned, because the region map must learn of the new peer even if the sender disconnects.
-    executor::spawn_local(Class::Background, install(host.clone(), incoming)).await?;
-    Ok(raft_serverpb::Done::default())
+    let (region, index) = (incoming.reservation.region, incoming.record.applied_index);
+    let transfer = Box::pin(async move {
+        receive_chunks(host, &mut incoming, &mut chunks).await?;
+        // The sender may have been removed during the transfer.
+        host.node.resources.removed_stores.check(first.from_peer)?;
+        // Spawned, because the region map must learn of the new peer even if the sender disconnects.
+        executor::spawn_local(Class::Background, install(host.clone(), incoming)).await?;
+        Ok(raft_serverpb::Done::default())
+    });
+    futures_util::select_biased! {
+        done = transfer.fuse() => done,
+        () = until_outdated(host, region, index).fuse() => Err(Status::failed_precondition("the snapshot is outdated")),
+    }
 }
 
 /// Has the target shard install a verified snapshot, then reports the new peer to core 0.

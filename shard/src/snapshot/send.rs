@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::{PeerId, RegionId, StoreId};
+use base::{Instant, PeerId, RegionId, StoreId};
 use engine::{EngineSnapshot, data_range};
 use executor::Class;
 use mvcc::Cf;
@@ -19,14 +19,9 @@ use crate::peer::{PeerMeta, PeerState, Phase, snapshot_hash_report};
 use crate::snapshot::format::{
     CHUNK_BYTES, CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, read_chunk, with_cf_prefix,
 };
+use crate::snapshot::progress::{READ_TIMEOUT, RECEIVER_TIMEOUT};
 use crate::state::{PeerInput, PlanSnapshot, Purpose, RangePlan, Shard};
 use crate::types::{InjectedBug, ReadyBatch, add};
-
-/// Send timeout without rate limiting. Even a slow network transfers a typical region within minutes.
-const SEND_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// The bytes per second that a snapshot may be left with by the disk budget of either store.
-const BUDGETED_RATE_MIN: u64 = 128 << 10;
 
 /// Delay before another snapshot to the same follower, during which its acknowledgement can reach the leader.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -41,6 +36,8 @@ pub(crate) enum SnapshotError {
     Unreachable(StoreId),
     #[error("engine: {0}")]
     Engine(String),
+    #[error("the receiver makes no progress")]
+    Stalled,
     #[error(transparent)]
     Rpc(#[from] Status),
 }
@@ -51,16 +48,7 @@ struct SendJob {
     to: metapb::Peer,
     term: u64,
     snapshot: PlanSnapshot,
-    timeout: Duration,
     is_optional: bool,
-}
-
-/// Returns the timeout for a snapshot of `bytes`, assuming that it shares `rate` bytes per second with the maximum
-/// number of concurrent snapshots, and that the receiver has the same rate.
-fn send_timeout(bytes: u64, rate: u64) -> Duration {
-    let concurrent = (SENDING_MAX * executor::cores()) as u64;
-    let throttled_seconds = bytes.saturating_mul(concurrent).checked_div(rate).unwrap_or(0);
-    SEND_TIMEOUT.saturating_add(Duration::from_secs(throttled_seconds))
 }
 
 /// Sends a shard's snapshots, at most `SENDING_MAX` at a time.
@@ -90,9 +78,8 @@ impl SnapshotSender {
                 continue;
             }
             let Ok(plan) = RangePlan::begin(shard, peer, Purpose::SnapshotSend) else { continue };
-            let timeout = send_timeout(peer.meta.approximate_bytes, shard.ctx.resources.snapshot_io.rate());
-            let timeout = timeout.max(Duration::from_secs(peer.meta.approximate_bytes / BUDGETED_RATE_MIN));
-            peer.replication.snapshots.insert(to.0, now + timeout);
+            // The end of the transfer sets the time.
+            peer.replication.snapshots.insert(to.0, Instant(u64::MAX));
             peer.replication.lag.record_snapshot(to, peer.meta.applied_index);
             self.sending.set(sending + 1);
             add(&shard.ctx.metrics.snapshots_sent_total, 1);
@@ -101,7 +88,6 @@ impl SnapshotSender {
                 to: recipient,
                 term: peer.role.term,
                 snapshot: plan.snapshot(shard),
-                timeout,
                 is_optional: peer.has_quorum_without(to),
             };
             let (shard, sending) = (shard.clone(), self.sending.clone());
@@ -134,15 +120,15 @@ pub(crate) fn step_snapshot_sent(shard: &Shard, region: RegionId, to: PeerId) {
 async fn send_snapshot(shard: &Shard, job: SendJob) -> Result<(), SnapshotError> {
     let store = StoreId(job.to.store_id);
     let channel = shard.ctx.transport.snapshot_channel(store).await.ok_or(SnapshotError::Unreachable(store))?;
-    let context = CallContext { deadline: Some(executor::now() + job.timeout), ..Default::default() };
-    let (chunks, done) = tikvpb::TikvClient::new(channel).snapshot(context).await?;
+    let client = tikvpb::TikvClient::new(channel);
+    let (chunks, done) = await_receiver(client.snapshot(CallContext::default())).await?;
     match send_chunks(shard, &job, &chunks).await {
         Ok(()) => chunks.close(),
         // The receiver closed the stream. Its status, read below, has the reason.
         Err(SnapshotError::Rpc(_)) => {}
         Err(error) => return Err(error),
     }
-    done.one().await?;
+    await_receiver(done.one()).await?;
     Ok(())
 }
 
@@ -151,7 +137,10 @@ async fn send_chunks(
     job: &SendJob,
     chunks: &Outbound<raft_serverpb::SnapshotChunk>,
 ) -> Result<(), SnapshotError> {
-    chunks.send(&raft_serverpb::SnapshotChunk { message: Some(header_message(job)), ..Default::default() }).await?;
+    await_receiver(
+        chunks.send(&raft_serverpb::SnapshotChunk { message: Some(header_message(job)), ..Default::default() }),
+    )
+    .await?;
     let region = job.meta.region.clone();
     let (lower, mut upper) = data_range(&region.start_key, &region.end_key);
     if shard.ctx.config.is_injected(InjectedBug::SnapshotExceedsRegion) {
@@ -165,10 +154,9 @@ async fn send_chunks(
             let upper = upper.clone();
             let read = async {
                 let work = move |snapshot: &EngineSnapshot| read_chunk(snapshot, cf, &at, &upper, CHUNK_BYTES);
-                let (entries, next) = job
-                    .snapshot
-                    .read(work)
+                let (entries, next) = executor::timeout(READ_TIMEOUT, job.snapshot.read(work))
                     .await
+                    .map_err(|_| "a read makes no progress".to_owned())?
                     .map_err(|change| change.to_string())?
                     .map_err(|error| error.to_string())?;
                 let bytes = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
@@ -185,7 +173,7 @@ async fn send_chunks(
             }
             if !chunk.data.is_empty() {
                 let data = chunk.encode_to_vec().into();
-                chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
+                await_receiver(chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() })).await?;
             }
         }
         sums.push(sum.file(cf));
@@ -197,20 +185,25 @@ async fn send_chunks(
     let destroyed_ranges = shard.ctx.resources.destroyed_ranges.for_snapshot(&region);
     let extra = SnapshotExtra { gc_horizon, gc_horizon_parts, destroyed_ranges };
     let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
-    chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() }).await?;
+    await_receiver(chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() })).await?;
     Ok(())
+}
+
+/// Awaits one step of the receiver.
+async fn await_receiver<T>(step: impl Future<Output = Result<T, Status>>) -> Result<T, SnapshotError> {
+    Ok(executor::timeout(RECEIVER_TIMEOUT, step).await.map_err(|_| SnapshotError::Stalled)??)
 }
 
 /// Awaits `work`, and sends empty chunks as keepalives meanwhile.
 async fn with_keepalives<T>(
     chunks: &Outbound<raft_serverpb::SnapshotChunk>,
     work: impl Future<Output = T>,
-) -> Result<T, Status> {
+) -> Result<T, SnapshotError> {
     let mut work = std::pin::pin!(work);
     loop {
         match executor::timeout(KEEPALIVE_INTERVAL, work.as_mut()).await {
             Ok(done) => return Ok(done),
-            Err(_) => chunks.send(&raft_serverpb::SnapshotChunk::default()).await?,
+            Err(_) => await_receiver(chunks.send(&raft_serverpb::SnapshotChunk::default())).await?,
         }
     }
 }

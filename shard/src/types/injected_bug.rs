@@ -199,6 +199,14 @@ pub enum InjectedBug {
     MergeWaitsForCorruptSource,
     /// A corrupt leader chooses its successor without regard to corruption, so two corrupt peers choose each other.
     RepairIgnoresCorruptFollowers,
+    /// A peer stops waiting for a snapshot that is still arriving.
+    RepairWaitIgnoresProgress,
+    /// A flush waits for the disk budget on a thread of the blocking pool.
+    FlushHoldsPoolThread,
+    /// Every pre-vote of a peer that is cut off from its leader wakes the other followers.
+    PreVotesWakeFollowers,
+    /// Writes wait for a slow seal of their leader's log.
+    SealNotOvertaken,
     /// Core 0 records the range of an installed snapshot although its peer has been destroyed since.
     DestroyedPeerRegistered,
     /// A split and a snapshot may both create the same peer.

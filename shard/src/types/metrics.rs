@@ -44,6 +44,7 @@ base::metrics! {
         Counter divergence_total "Replicas closed because they diverged from the majority.";
         Counter compared_bytes_total "Bytes of keys and values read to compare replicas.";
         Counter snapshots_sent_total "Snapshot transfers started.";
+        Counter snapshots_outdated_total "Snapshots for a repair that were aborted, because the peer had applied later entries.";
         Counter snapshot_read_bytes_total "Bytes of keys and values read for snapshots, after rate limiting.";
         Counter gc_scanned_total "Write records that GC scanned.";
         Counter gc_deleted_total "Write records that the GC worker deleted, with their values.";

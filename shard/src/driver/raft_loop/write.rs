@@ -11,7 +11,7 @@ use super::RaftLoop;
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::overtake::Overtaker;
 use crate::raft::collect_effects;
-use crate::types::{ShardFailure, Unlogged};
+use crate::types::{InjectedBug, ShardFailure, Unlogged};
 
 /// The time between two steps that overtake a log write. Writes that arrive within it share their messages.
 const OVERTAKE_INTERVAL: Duration = Duration::from_millis(1);
@@ -27,11 +27,29 @@ impl RaftLoop {
         }
         self.log.yield_before_copy(self.ready.entry_bytes()).await;
         self.log.append_all(&mut self.ready)?;
+        let waiting = self.ready.waiting();
+        self.await_log(false).await?;
+        self.pacer.on_logged(self.log.written_at());
+        Ok(self.ready.take_unlogged(waiting))
+    }
+
+    /// Seals the idle log. Returns whether leaders have overtaken the seal. A turn without further inputs must then
+    /// follow, so that the log catches up.
+    pub(super) async fn seal_log(&mut self) -> Result<bool, ShardFailure> {
+        if self.shard.ctx.config.is_injected(InjectedBug::SealNotOvertaken) {
+            return self.log.seal().await.map(|()| false);
+        }
+        self.await_log(true).await?;
+        Ok(self.overtaker.has_stepped())
+    }
+
+    /// Writes the appended records or a seal. Leaders overtake the write if it is slow.
+    async fn await_log(&mut self, is_seal: bool) -> Result<(), ShardFailure> {
         let RaftLoop { shard, log, ready, merges, gate, flusher, overtaker, .. } = self;
-        let (waiting, is_writing) = (ready.waiting(), Cell::new(log.has_pending()));
+        let is_writing = Cell::new(is_seal || log.has_pending());
         overtaker.count_write(log.raft_log().pending_bytes());
         let write = async {
-            let written = log.sync().await;
+            let written = if is_seal { log.seal().await } else { log.sync().await };
             is_writing.set(false);
             written
         };
@@ -66,9 +84,7 @@ impl RaftLoop {
             }
         };
         let (written, applied) = futures_util::join!(write, meanwhile);
-        written.and(applied)?;
-        self.pacer.on_logged(self.log.written_at());
-        Ok(self.ready.take_unlogged(waiting))
+        written.and(applied)
     }
 
     /// Applies all committed entries.
