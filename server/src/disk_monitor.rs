@@ -57,7 +57,7 @@ pub(crate) async fn count_unflushed(node: Arc<Node>, host: Rc<CoreHost>) {
 }
 
 /// Returns the store's capacity and free space, as reported to PD.
-pub(crate) async fn space(node: &Node, coordinator: &Coordinator) -> Space {
+async fn space(node: &Node, coordinator: &Coordinator) -> Space {
     let used = coordinator.host().map_or(0, |host| host.node.resources.storage.file_bytes());
     query_space(&node.config).await.map_or(Space::default(), |disk| limit(*node.disk_limits(), disk, used))
 }
@@ -70,6 +70,11 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     loop {
         let space = space(&node, &coordinator).await;
         let (reserve, before) = (reserve(config, *node.disk_limits(), space.capacity), disk.usage());
+        // The heartbeat reads the report, and must not wait for the reserve files.
+        let report = |usage| (space.capacity > 0).then_some(DiskReport { space, reserve, usage });
+        if coordinator.disk.replace(report(before)).is_none() && space.capacity > 0 {
+            coordinator.wake_store_heartbeat.notify();
+        }
         if reserve == 0 && space.capacity > 0 {
             disk.set(DiskUsage::Normal);
         } else if space.capacity > 0 {
@@ -100,7 +105,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
                 has_reserve = reserve_files::create_all(config, reserve).await;
             }
         }
-        coordinator.disk.set((space.capacity > 0).then(|| DiskReport { space, reserve, usage: disk.usage() }));
+        coordinator.disk.set(report(disk.usage()));
         let free = space.available.saturating_sub(disk.unflushed_bytes());
         let spare = free.saturating_sub(low_space_bytes(config, reserve));
         let is_scarce = reserve > 0 && spare < FAST_POLL_BYTES;

@@ -53,7 +53,7 @@ pub use compare::{CompareError, Comparer, RebuildError, Rebuilt, differences_fou
 pub use config::{
     BalanceConfig, ConfigSource, DEFAULT_MAILBOX_CAPACITY, DiskConfig, MemoryBudget, NodeConfig, shard_dir,
 };
-pub use coordinator::balance::{BalancePolicy, MigrationPlan, RegionLoad};
+pub use coordinator::balance::{BalancePolicy, FailedMigration, MigrationPlan, RegionLoad};
 pub use core_main::run_core;
 pub use encryption::{EncryptionReport, KeyReport, has_user_data, may_be_encrypted};
 pub use error::{IdentError, NodeError};

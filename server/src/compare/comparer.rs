@@ -11,7 +11,7 @@ use proto::rpc::{self, CallContext, Code, Status};
 use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// The node has a limit of its own, which depends on the region's size.
+/// The node goes on without its caller, for as long as the snapshot makes progress.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 thread_local! {

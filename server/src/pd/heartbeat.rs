@@ -3,18 +3,22 @@
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use base::CoreId;
 use futures_util::FutureExt as _;
 use proto::pdpb;
 use shard::{CoreHost, DiskUsage, ShardMessage};
 
+use crate::Node;
 use crate::coordinator::Coordinator;
 use crate::coordinator::metrics::Space;
 use crate::coordinator::region_reports::request_reports;
 use crate::error::{NodeError, pd_error};
 use crate::node::stop_removed;
-use crate::{Node, disk_monitor};
+
+/// How long the first heartbeat waits for the store's capacity to be known.
+const FIRST_POLL_WAIT: Duration = Duration::from_secs(1);
 
 fn store_stats(
     coordinator: &Coordinator,
@@ -62,8 +66,12 @@ pub(crate) fn on_pd_recovered(coordinator: &Coordinator) {
 /// Sends a store heartbeat once per period, and also after a reconnect, on a disk usage change and at shutdown.
 pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinator>, start_timestamp: u64) {
     let mut since = executor::unix_time().seconds();
+    if coordinator.disk.get().is_none() {
+        let _ = executor::timeout(FIRST_POLL_WAIT, coordinator.wake_store_heartbeat.notified()).await;
+    }
     loop {
-        let space = disk_monitor::space(&node, &coordinator).await;
+        // The last poll's result, because a heartbeat must not wait for the disk.
+        let space = coordinator.disk.get().map(|report| report.space).unwrap_or_default();
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(since + 1);
         let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };

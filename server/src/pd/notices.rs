@@ -8,6 +8,7 @@ use pd_client::Notice;
 
 use crate::Node;
 use crate::coordinator::Coordinator;
+use crate::coordinator::balance::drain_failures;
 
 /// The lag from which a feed is reported, and how long a failure is.
 const MINUTE: Duration = Duration::from_secs(60);
@@ -24,6 +25,10 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         failed_at = (failures > 0).then_some(now).or(failed_at).filter(|at| now.since(*at) < MINUTE);
         if failed_at.is_some() {
             warn("feed-fails", "has ended a change feed that was congested or unreadable; its log has the cause");
+        }
+        if let Some(last) = drain_failures(&coordinator).iter().find(|last| last.failed_copies > 2) {
+            let text = format!("cannot copy region {} out of a surplus shard; its /status has the cause", last.region);
+            warn("drain-blocked", &text);
         }
         if lag >= MINUTE {
             warn("feed-lags", &format!("has a change feed that is {} s behind", lag.as_secs()));

@@ -15,6 +15,7 @@ use proto::rpc::LocalFuture;
 use shard::{CoreHost, ShardDescription, ShardMessage, reply};
 
 use crate::config::ANNOUNCED_VERSION;
+use crate::coordinator::balance::{FailedMigration, drain_failures};
 use crate::coordinator::{Coordinator, Readiness};
 use crate::gc::switch;
 use crate::{ConfigSource, Node, NodeIdent};
@@ -45,6 +46,9 @@ pub struct StatusReport {
     pub encryption: crate::EncryptionReport,
     /// The shards, in order of id.
     pub shards: Vec<ShardDescription>,
+    /// The regions that keep a surplus shard from being removed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub drain_failures: Vec<FailedMigration>,
 }
 
 #[derive(Clone)]
@@ -160,6 +164,7 @@ impl Status {
             injected_fault: LogFault::injected(),
             encryption: crate::encryption::report(&self.node, &self.host),
             shards,
+            drain_failures: drain_failures(&self.coordinator),
         }
     }
 

@@ -3,6 +3,7 @@
 //! Load has one owner at a time: PD while it answers the core heartbeats, and otherwise [`BalancePolicy`]. The node
 //! always evens out the region counts itself, but under PD it moves only regions that are idle.
 
+mod failures;
 mod pd_moves;
 mod policy;
 mod watch;
@@ -13,6 +14,8 @@ use std::time::Duration;
 
 use base::metrics::Samples;
 use base::{CoreId, RegionId, ShardId};
+pub use failures::FailedMigration;
+use failures::Failures;
 use pd_moves::PdMoves;
 pub use policy::{BalancePolicy, MigrationPlan, RegionLoad};
 use proto::{corepb, metapb};
@@ -51,6 +54,7 @@ pub(crate) struct Balancer {
     policy: RefCell<BalancePolicy>,
     proposal: Cell<Option<MigrationPlan>>,
     pd_moves: RefCell<PdMoves>,
+    failures: RefCell<Failures>,
     wake: executor::Notify,
     /// The last search found a migration that was due but not possible.
     is_blocked: Cell<bool>,
@@ -149,6 +153,17 @@ fn lacks_space(coordinator: &Coordinator) -> bool {
     coordinator.host().is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::AlmostFull)
 }
 
+/// Returns the regions that have failed to leave a draining shard.
+pub(crate) fn drain_failures(coordinator: &Coordinator) -> Vec<FailedMigration> {
+    let cores = coordinator.host().map_or(usize::MAX, |host| host.node.mailboxes.len());
+    let mut failures = coordinator.balancer.failures.borrow_mut();
+    failures
+        .current(|region| coordinator.shard_of(region))
+        .filter(|last| last.shard as usize >= cores)
+        .cloned()
+        .collect()
+}
+
 /// Runs migrations, one at a time.
 pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
     let balancer = &coordinator.balancer;
@@ -177,12 +192,14 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
                 if cause == Cause::Drain && !matches!(error, MigrationError::Region(RegionError::NotLeader { .. })) =>
             {
                 tracing::info!(region = %ticket.region, shard = %ticket.source, %error, "a region cannot leave its draining shard yet");
-                balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, DRAIN_RETRY_DELAY);
+                let pause = DRAIN_RETRY_DELAY * balancer.failures.borrow_mut().record(&ticket, &error);
+                balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, pause);
                 executor::sleep(FAILURE_BACKOFF).await;
             }
             Err(error) => {
                 tracing::debug!(?ticket, %error, "failed to migrate a region");
-                balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region);
+                let factor = balancer.failures.borrow_mut().record(&ticket, &error);
+                balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region, factor);
                 executor::sleep(FAILURE_BACKOFF).await;
             }
         }

@@ -114,8 +114,9 @@ impl BalancePolicy {
     }
 
     /// Starts a short cooldown after a failed migration, so that other regions are tried first.
-    pub fn record_failure(&mut self, now: Instant, region: RegionId) {
-        self.start_cooldown(now, region, FAILURE_COOLDOWN);
+    /// `factor` lengthens the cooldown.
+    pub fn record_failure(&mut self, now: Instant, region: RegionId, factor: u32) {
+        self.start_cooldown(now, region, FAILURE_COOLDOWN * factor);
     }
 
     pub(super) fn start_cooldown(&mut self, now: Instant, region: RegionId, cooldown: Duration) {
