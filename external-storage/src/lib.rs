@@ -41,3 +41,6 @@ pub use master_key::{MasterKey, WrappingKey};
 pub use storage::{Listing, Reader, Storage, Writer};
 pub use transfer::{Expected, sha256};
 pub use uploader::{Uploaded, Uploader};
+
+/// The gRPC metadata key with which a `Backup` call asks for responses with an empty range while its files grow.
+pub const BACKUP_PROGRESS_KEY: &str = "basalt-progress";

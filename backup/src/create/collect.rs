@@ -34,6 +34,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A request that has been open for this long counts as copying.
 const COPYING_AFTER: Duration = Duration::from_secs(5);
 /// A copying store gets extra time for this many bytes, at its rate limit or at [`SLOW_BYTES_PER_SECOND`].
+/// TiKV and release 0.3.0 need that, because they report nothing until a piece is complete.
 const UNREPORTED_BYTES_MAX: u64 = 1 << 30;
 const SLOW_BYTES_PER_SECOND: u64 = 2 << 20;
 
@@ -45,6 +46,8 @@ struct Collector<'a> {
     pushed: RefCell<BTreeSet<u64>>,
     /// When each store's open request was sent.
     open: RefCell<BTreeMap<u64, Instant>>,
+    /// When each store's open request last showed progress within a piece.
+    writing: RefCell<BTreeMap<u64, Instant>>,
     /// The last obstacle at each store.
     obstacles: RefCell<BTreeMap<u64, String>>,
     progressed: Cell<Instant>,
@@ -61,9 +64,9 @@ struct Round {
 
 /// Fills the gaps of `checkpoint`.
 pub(super) async fn collect<'a>(run: Run<'a>, scope: &'a Scope, checkpoint: &'a Checkpoint<'a>) -> Result<()> {
-    let (pushed, open, obstacles) = Default::default();
+    let (pushed, open, writing, obstacles) = Default::default();
     let (progressed, completed) = (Cell::new(executor::now()), Notify::new());
-    let collector = Collector { run, scope, checkpoint, pushed, open, obstacles, progressed, completed };
+    let collector = Collector { run, scope, checkpoint, pushed, open, writing, obstacles, progressed, completed };
     let (mut known, mut stores) = (BTreeSet::new(), FuturesUnordered::new());
     let mut delay = Duration::ZERO;
     while !checkpoint.is_complete() {
@@ -90,7 +93,7 @@ impl Collector<'_> {
         let is_copying = self.open.borrow().values().any(|sent| now.since(*sent) >= COPYING_AFTER);
         let rate = Some(self.run.options.bytes_per_second).filter(|rate| (1..SLOW_BYTES_PER_SECOND).contains(rate));
         let extra = if is_copying { UNREPORTED_BYTES_MAX / rate.unwrap_or(SLOW_BYTES_PER_SECOND) } else { 0 };
-        let waited = now.since(self.progressed.get());
+        let waited = now.since(self.writing.borrow().values().copied().fold(self.progressed.get(), Ord::max));
         if waited > self.run.cluster.timeouts.retry.saturating_add(Duration::from_secs(extra)) {
             let gap = self.checkpoint.gaps(1).pop().unwrap_or_default();
             let describe = |(store, obstacle)| format!("; store {store}: {obstacle}");
@@ -112,6 +115,7 @@ impl Collector<'_> {
             self.open.borrow_mut().insert(store, executor::now());
             let round = Box::pin(self.round(store)).await;
             self.open.borrow_mut().remove(&store);
+            self.writing.borrow_mut().remove(&store);
             let Round { has_progressed, failure, .. } = match round {
                 Ok(round) => round,
                 Err(error) => return error,
@@ -141,7 +145,9 @@ impl Collector<'_> {
         let Some(request) = self.request() else { return Ok(round) };
         let call = async {
             let client = BackupClient::new(self.run.cluster.channel(store).await?);
-            Ok(client.backup(CallContext::default(), &request).await?)
+            let mut context = CallContext::default();
+            context.metadata.push(external_storage::BACKUP_PROGRESS_KEY, "1");
+            Ok(client.backup(context, &request).await?)
         };
         let mut responses = match call.await {
             Ok(responses) => responses,
@@ -151,6 +157,9 @@ impl Collector<'_> {
         while !matches!(round.failure, Some(Failure::Unknown(_) | Failure::Permanent(_))) {
             match responses.next().await {
                 Ok(Some(BackupResponse { error: Some(error), .. })) => round.add_error(error),
+                Ok(Some(response)) if is_sign_of_progress(&response) => {
+                    self.writing.borrow_mut().insert(store, executor::now());
+                }
                 Ok(Some(response)) => round.has_progressed |= self.accept(response).await?,
                 Ok(None) => break,
                 Err(status) => {
@@ -214,6 +223,11 @@ impl Collector<'_> {
         }
         Ok(true)
     }
+}
+
+/// Returns whether the response has an empty range, which no piece has. An empty end key is unbounded.
+fn is_sign_of_progress(response: &BackupResponse) -> bool {
+    response.start_key == response.end_key && !response.end_key.is_empty()
 }
 
 impl Round {

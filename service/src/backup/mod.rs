@@ -15,6 +15,7 @@ mod scanner;
 mod upload;
 mod workers;
 
+use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -49,17 +50,19 @@ struct Call<'a> {
     workers: &'a Arc<BackupWorkers>,
     job: Job,
     responses: &'a Outbound<BackupResponse>,
+    /// When the client last got an empty range as a sign of progress, if it has asked for them.
+    reported_at: Cell<Option<base::Instant>>,
 }
 
 impl Backup for Endpoint {
     async fn backup(
         &self,
-        _: CallContext,
+        context: CallContext,
         request: BackupRequest,
         responses: Outbound<BackupResponse>,
     ) -> Result<(), Status> {
         count(&self.service.backup.requests);
-        let error = match self.serve(request, &responses).await {
+        let error = match self.serve(&context, request, &responses).await {
             Ok(()) => return Ok(()),
             Err(BackupError::Disconnected(status)) => return Err(status),
             Err(error) => error,
@@ -80,9 +83,16 @@ impl Backup for Endpoint {
 
 impl Endpoint {
     /// Copies this store's parts of the requested ranges. Stops at the first error that a retry would not cure.
-    async fn serve(&self, request: BackupRequest, responses: &Outbound<BackupResponse>) -> Result<(), BackupError> {
+    async fn serve(
+        &self,
+        context: &CallContext,
+        request: BackupRequest,
+        responses: &Outbound<BackupResponse>,
+    ) -> Result<(), BackupError> {
         let job = Job::new(&self.service, request).await?;
-        let call = Call { service: &self.service, workers: &self.workers, job, responses };
+        let reported_at =
+            Cell::new(context.metadata.get(external_storage::BACKUP_PROGRESS_KEY).map(|_| executor::now()));
+        let call = Call { service: &self.service, workers: &self.workers, job, responses, reported_at };
         let regions = regions::list(&self.service.host, &call.job).await?;
         let copies = stream::iter(regions::parts(&regions, &call.job.ranges)).map(|part| range::copy(&call, part));
         let mut copies = copies.buffer_unordered(self.workers.config.threads);

@@ -1,5 +1,7 @@
 //! Copies one region's part of a requested range, and sends a response for each piece.
 
+use std::time::Duration;
+
 use proto::backup::BackupResponse;
 use proto::kvrpcpb::KeyRange;
 
@@ -11,6 +13,9 @@ use super::upload::PieceUpload;
 use crate::request::start_repair_on;
 use crate::state::backup_metrics::Tracked;
 use crate::state::metrics::count;
+
+/// The shortest time between two signs of progress.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Copies `part`, or reports the locks or the region error that prevent it.
 ///
@@ -58,6 +63,9 @@ async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
             send(call, upload.into_response(Some(cut.clone()))).await?;
             range.start_key = cut;
             upload = PieceUpload::new(call, &read.region, range.clone());
+        } else if call.reported_at.get().is_some_and(|at| executor::now().since(at) >= REPORT_INTERVAL) {
+            call.reported_at.set(Some(executor::now()));
+            send(call, BackupResponse { start_key: "\0".into(), end_key: "\0".into(), ..Default::default() }).await?;
         }
         (scanner, batch) = next;
     }
