@@ -101,13 +101,18 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim soak bitflips faults tiup-test fuzz tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test dist-test audit
+.PHONY: sim throttled-test soak bitflips faults tiup-test fuzz tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
 sim:
 	$(BUILD) --package basalt-tests --bin sim
 	$(TARGET)/release/sim $(SIM_FLAGS) $(if $(SEED),--seed $(SEED),$(if $(N),--count $(N)) $(if $(MINUTES),--minutes $(MINUTES)))
+
+## The wire and Python tests with CORES (4) a node and a disk budget of BUDGET (8MiB) a second.
+throttled-test: build
+	export BASALT_TEST_CORES=$(or $(CORES),4) BASALT_BASALT__BACKGROUND_IO_MAX_BYTES_PER_SEC=$(or $(BUDGET),8MiB); \
+		(. scripts/lib.sh && nextest --package basalt-wire --test it); wire=$$?; scripts/python.sh && exit $$wire
 
 ## client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
 soak:

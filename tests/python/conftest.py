@@ -56,7 +56,7 @@ def start(folder: Path) -> Callable:
 def cluster(start) -> Iterator[Cluster]:
     """One node of one core, API V1."""
     # The first round of GC, after about ten minutes, would refuse the small timestamps of later tests.
-    with start("one", config='basalt.gc-life-time = "0s"') as cluster:
+    with start("one", cores=1, config='basalt.gc-life-time = "0s"') as cluster:
         yield cluster
 
 

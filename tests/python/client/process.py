@@ -15,6 +15,8 @@ from .patience import wait_for
 ROOT = Path(__file__).parents[3]
 READY_SECONDS = 120
 STOP_SECONDS = 60
+CORES = int(os.environ.get("BASALT_TEST_CORES", "1"))
+"""The cores of a node whose test names no number."""
 
 
 def binary() -> Path:
@@ -57,7 +59,7 @@ def dev(
     folder: Path,
     nodes: int = 1,
     config: str = "",
-    cores: "int | None" = 1,
+    cores: "int | None" = CORES,
     keeps_data: bool = False,
     pds: int = 1,
     flags: Sequence[str] = (),

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from .process import READY_SECONDS, binary
+from .process import CORES, READY_SECONDS, binary
 
 
 class Server:
@@ -43,7 +43,7 @@ def start_pd(stack: ExitStack, root: Path) -> Server:
     return Server(stack, root / "pd.log", "pd", "--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}")
 
 
-def start_node(stack: ExitStack, root: Path, data: Path, pd: str, config: str, cores: int = 1) -> Server:
+def start_node(stack: ExitStack, root: Path, data: Path, pd: str, config: str, cores: int = CORES) -> Server:
     """Starts a node, with its configuration and its log in `root`."""
     (root / "node.toml").write_text(config)
     flags = ["--addr=127.0.0.1:0", "--status-addr=127.0.0.1:0", f"--cores={cores}", "--no-pin", "--idle-spin-us=0"]

@@ -30,11 +30,15 @@ pub struct ClusterOptions {
     pub external_pd: Option<String>,
 }
 
+fn default_cores() -> usize {
+    std::env::var("BASALT_TEST_CORES").map_or(1, |cores| cores.parse().expect("BASALT_TEST_CORES is a number"))
+}
+
 impl Default for ClusterOptions {
     fn default() -> Self {
         ClusterOptions {
             nodes: 3,
-            cores: 1,
+            cores: default_cores(),
             config: String::new(),
             certificates: certificates::shared().cloned(),
             host: "127.0.0.1".to_string(),
@@ -116,10 +120,12 @@ impl Cluster {
     }
 
     /// Starts `nodes` nodes with `cores` cores each and waits until every region has a voter on each node.
+    /// `BASALT_TEST_CORES` replaces a single core.
     ///
     /// # Panics
     /// If a process fails to start.
     pub fn replicated(nodes: usize, cores: usize, config: &str) -> Cluster {
+        let cores = if cores == 1 { default_cores() } else { cores };
         let cluster =
             Cluster::start(ClusterOptions { nodes, cores, config: config.into(), ..ClusterOptions::default() });
         cluster.replicate(nodes);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use base::{PeerId, Prng, RegionId, ShardId};
 use engine::sim::{SimEngine, SimEngineDisk, SimEngineFaults};
-use engine::{Engine, RawFormat, TtlFilter};
+use engine::{DiskBudget, Engine, RawFormat, TtlFilter};
 use executor::sim::{Sim, SimNode};
 use server::{EngineSource, Node, NodeConfig, run_core};
 
@@ -31,6 +31,8 @@ struct SourceState {
     seed: u64,
     faults: SimEngineFaults,
     ttl: Option<TtlFilter>,
+    /// That of the current process, whose clock it depends on.
+    disk_budget: Arc<DiskBudget>,
 }
 
 impl SimEngineSource {
@@ -65,6 +67,7 @@ impl SimEngineSource {
     pub(super) fn kill(&self) {
         let open = self.with(|state| std::mem::take(&mut state.open));
         open.values().for_each(SimEngine::kill);
+        self.with(|state| state.disk_budget = Arc::default());
     }
 
     /// Makes one write in `one_in` hit a background error.
@@ -138,9 +141,14 @@ impl EngineSource for SimEngineSource {
             let disk = state.disks.entry(shard).or_insert(new);
             let engine = SimEngine::open(disk, seed, state.faults).map_err(|error| error.to_string())?;
             state.ttl.iter().for_each(|filter| engine.set_ttl_filter(filter.clone()));
+            engine.set_disk_budget(state.disk_budget.clone());
             state.open.insert(shard, engine.clone());
             Ok(engine.into())
         })
+    }
+
+    fn disk_budget(&self) -> Arc<DiskBudget> {
+        self.with(|state| state.disk_budget.clone())
     }
 
     fn on_removal(&self, shard: ShardId) {

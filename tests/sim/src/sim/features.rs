@@ -84,6 +84,8 @@ features! {
     FullDisks 25,
     /// A node's compactions are far behind during other faults.
     CompactionDebt 25,
+    /// Nodes have few pool threads, and a disk budget for which flushes, compactions and snapshots wait.
+    Throttling 30,
     /// A node is down or isolated during other faults.
     Outages 40,
     /// At the end, all nodes but one are lost.

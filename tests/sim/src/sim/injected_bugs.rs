@@ -132,6 +132,9 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],
         InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],
+        InjectedBug::RepairWaitIgnoresProgress => &[Raw, SstCorruption, Throttling],
+        InjectedBug::FlushHoldsPoolThread => &[Raw, Throttling],
+        InjectedBug::PreVotesWakeFollowers => &[Raw, Hibernation],
         _ => return None,
     })
 }

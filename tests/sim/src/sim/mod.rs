@@ -45,6 +45,7 @@ mod rules;
 mod scenarios;
 mod sst_corruption;
 mod stale_peer_scenario;
+mod throttling;
 mod txn;
 mod wakeup_queue_scenarios;
 mod wide_area;

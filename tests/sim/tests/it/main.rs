@@ -11,3 +11,4 @@ mod repair;
 mod simulator;
 mod stale_peers;
 mod startup;
+mod throttling;

@@ -257,8 +257,9 @@ fn replicas_with_a_corrupt_log_are_replaced() {
 /// The number of seeds within which each injected bug must be detected.
 const ATTEMPTS: usize = 24;
 
-/// Random plans need more seeds for these bugs. Scripted tests detect them, in `repair.rs` and in the crate `shard`.
-const SCRIPTED_ELSEWHERE: [InjectedBug; 5] = [
+/// Random plans need more seeds for these bugs. Scripted tests detect them, in other modules and in the crate `shard`.
+const SCRIPTED_ELSEWHERE: [InjectedBug; 6] = [
+    InjectedBug::SealNotOvertaken,
     InjectedBug::PeerCreatedTwice,
     InjectedBug::GcOutlivesSnapshot,
     InjectedBug::CorruptPeerLeads,

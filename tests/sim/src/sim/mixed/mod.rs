@@ -10,8 +10,9 @@
 mod careless_gc;
 mod corruption;
 mod coverage;
+mod lasting_faults;
 mod progress;
-mod rebuilds;
+pub(super) mod rebuilds;
 mod rounds;
 mod settings;
 mod setup;
@@ -172,6 +173,7 @@ impl Cluster {
         self.wait_for_feeds(&history.feeds);
         self.run_silent_round();
         self.wait_until_work_ends();
+        self.run_lasting_faults();
         let report = self.verify(history);
         assert_eq!(server::differences_found(), differences, "a comparison has found different replicas");
         report

@@ -28,7 +28,7 @@ pub(super) async fn run(mut prng: Prng, history: Rc<History>, stop: Rc<Cell<bool
 }
 
 /// Rebuilds the replicas of one store from those of another, in the regions that can spare one.
-pub(super) async fn rebuild_some(prng: &mut Prng) -> Result<(), Status> {
+pub(in crate::sim) async fn rebuild_some(prng: &mut Prng) -> Result<(), Status> {
     let client = Client::new(PD_ENDPOINTS);
     let mut stores = client.pd.store_ids().await?;
     prng.shuffle(&mut stores);

@@ -21,10 +21,19 @@ impl Cluster {
         if self.plan.has(Feature::Learners) {
             self.replicas = 3;
         }
+        let checks_idle_cost = self.checks_idle_cost();
         for node in &mut self.nodes {
             let mut prng = self.prng.fork();
             draw_sizes(&mut node.config, &self.plan, &mut prng);
             apply_features(&mut node.config, &self.plan, &mut prng);
+            if self.plan.has(Feature::Throttling) {
+                self.sim.limit_pool(node.sim, pick(&mut prng, [2, 4, 8]));
+                node.config.shard.background_bytes_per_second = pick(&mut prng, [50_000, 200_000]);
+            }
+            if checks_idle_cost {
+                // A short timeout lets the patrol keep followers awake.
+                node.config.shard.leader_missing_timeout = Duration::from_secs(300);
+            }
             match node.config.api {
                 ApiMode::V1 => {}
                 ApiMode::V1Ttl => node.engines.expire_values(RawFormat::V1Ttl),
@@ -98,6 +107,7 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.gc.bytes_per_second = pick(prng, [0, 300, 2000, 20_000]);
     shard.gc.slice_records = pick(prng, [1, 2, 5, 4096]);
     shard.gc.slice_bytes = pick(prng, [100, 2 << 20]);
+    shard.gc.patrol_interval = Duration::from_secs(pick(prng, [5, 900]));
     shard.gc.batch_deletes = pick(prng, [1, 3, 256]);
     shard.migration_chunk_bytes = pick(prng, [500, 256 << 10]);
     shard.flashback_batch_bytes = pick(prng, [1, 128 << 10]);

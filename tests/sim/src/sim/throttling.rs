@@ -1,0 +1,197 @@
+//! Scenarios in which a disk is slow or throttled, or a link is cut, for a long time. Limits are in virtual time.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::Engine;
+use futures_util::future::join_all;
+use mvcc::Cf;
+use server::EngineSource as _;
+
+use super::backup_client::{self, Mode, Selection, StorageFaults};
+use super::cluster::{Cluster, RECOVERY_LIMIT};
+use super::hibernation_scenarios::SETTLE;
+use super::invariants::{self, NodeView};
+use super::mixed::rebuilds::rebuild_some;
+use super::pd_group::PD_ENDPOINTS;
+use crate::client::{CallResult, Client};
+
+/// The Raft messages per second that an idle region may cause.
+const IDLE_MESSAGES_MAX: u64 = 2;
+/// A leader transfer or a conf change may interrupt a repair.
+const WASTED_SNAPSHOTS_MAX: u64 = 2;
+
+impl Cluster {
+    fn region_starts(&self) -> BTreeSet<Bytes> {
+        self.views().iter().flat_map(NodeView::regions).map(|region| region.start_key).collect()
+    }
+
+    /// Waits for a period with few messages and no snapshot. It is longer than the pause between two campaigns.
+    pub(super) fn wait_until_quiet(&self, limit: Duration) {
+        let config = &self.nodes[0].config.shard;
+        let (period, deadline) = (12 * config.raft.election_ticks * config.tick, self.sim.now() + limit);
+        let counts = || ["raft_sent_total", "snapshots_sent_total"].map(|name| self.shard_metric(name));
+        loop {
+            let before = counts();
+            self.run_for(period);
+            let (after, regions) = (counts(), self.region_starts().len() as u64);
+            let [messages, snapshots] = [0, 1].map(|at| after[at].saturating_sub(before[at]));
+            if messages <= IDLE_MESSAGES_MAX * regions * period.as_secs() && snapshots == 0 {
+                return;
+            }
+            assert!(
+                self.sim.now() < deadline,
+                "{regions} idle regions send {messages} messages and {snapshots} snapshots in {period:?}"
+            );
+        }
+    }
+
+    pub(super) fn cut_link_while_idle(&self, first: usize, second: usize, limit: Duration) {
+        self.sim.partition(self.nodes[first].sim, self.nodes[second].sim);
+        self.run_for(SETTLE);
+        self.wait_until_quiet(limit);
+        self.sim.heal_all();
+    }
+
+    /// Makes all of a node's background work wait for `backlog`, as if other jobs had queued for its disk budget.
+    fn add_disk_backlog(&self, node: usize, backlog: Duration) {
+        let budget = self.nodes[node].engines.disk_budget();
+        let rate = budget.limit().unwrap_or(1 << 20);
+        budget.set_limit(rate);
+        let take = async move { budget.take(executor::now(), rate * backlog.as_secs()) };
+        self.sim.block_on(self.nodes[node].sim, take, RECOVERY_LIMIT).expect("the node runs");
+    }
+
+    /// Deletes an absent key in each region once a second. Few snapshots may become outdated by that.
+    fn write_beside_snapshots(&self, duration: Duration) {
+        let keys =
+            Vec::from_iter(self.region_starts().iter().map(|start| Bytes::from([start, &b"\0absent"[..]].concat())));
+        let before = self.shard_metric("snapshots_outdated_total");
+        self.block_on(duration + RECOVERY_LIMIT, async move {
+            let (client, until) = (Client::new(PD_ENDPOINTS), executor::now() + duration);
+            while executor::now() < until {
+                join_all(keys.iter().map(|key| client.delete(key))).await;
+                executor::sleep(Duration::from_secs(1)).await;
+            }
+        });
+        let wasted = self.shard_metric("snapshots_outdated_total").saturating_sub(before);
+        assert!(wasted <= WASTED_SNAPSHOTS_MAX, "seed {}: {wasted} snapshots were sent in vain", self.seed);
+    }
+
+    /// Corrupts raw data on a node whose snapshots take `backlog`, and keeps writing for that long.
+    pub(super) fn corrupt_behind_backlog(&mut self, node: usize, backlog: Duration) {
+        self.add_disk_backlog(node, backlog);
+        for engine in self.nodes[node].engines.current() {
+            if matches!(&engine, Engine::Sim(engine) if engine.corrupt(Cf::Default, &mut self.prng)) {
+                // The scrub would wait for the budget.
+                engine.sst_files().iter().flatten().for_each(|file| engine.corruption().report(file.number));
+            }
+        }
+        self.write_beside_snapshots(backlog);
+    }
+
+    /// Repairs or rebuilds a replica under writes, with a snapshot that takes 45 s. Returns the number of installed ones.
+    ///
+    /// # Panics
+    /// If snapshots are wasted, or the replicas differ afterwards.
+    pub fn replace_replica_slowly(mut self, is_rebuild: bool) -> u64 {
+        const BACKLOG: Duration = Duration::from_secs(45);
+        self.nodes.iter_mut().for_each(|node| node.config.shard.flush_age = SETTLE);
+        self.start_hibernating();
+        let before = self.shard_metric("ingests_total");
+        if is_rebuild {
+            (0..self.nodes.len()).for_each(|node| self.add_disk_backlog(node, BACKLOG));
+            let mut prng = self.prng.fork();
+            self.block_on(RECOVERY_LIMIT, async move { rebuild_some(&mut prng).await }).expect("PD responds");
+            self.write_beside_snapshots(BACKLOG);
+        } else {
+            self.corrupt_behind_backlog(self.seed as usize % self.nodes.len(), BACKLOG);
+        }
+        self.run_for(SETTLE);
+        self.run_until_ok(SETTLE, invariants::compare);
+        self.shard_metric("ingests_total") - before
+    }
+
+    /// A follower loses its link to the hibernating leader twice. The second time the leader crashes much later.
+    ///
+    /// # Panics
+    /// If the region does not become quiet, or the election is late.
+    pub fn cut_link_of_hibernating_leader(mut self) {
+        self.start_hibernating();
+        let leader = self.must_get_leader();
+        let apart = (leader.node + 1) % self.nodes.len();
+        self.cut_link_while_idle(leader.node, apart, RECOVERY_LIMIT);
+        self.assert_hibernates();
+        self.sim.partition(self.nodes[leader.node].sim, self.nodes[apart].sim);
+        self.run_for(6 * SETTLE);
+        let sent = self.shard_metric("raft_sent_total");
+        self.run_for(4 * SETTLE);
+        let sent = self.shard_metric("raft_sent_total") - sent;
+        assert!(sent <= 10, "seed {}: the candidate does not back off, and sends {sent} messages", self.seed);
+        self.kill(leader.node);
+        assert!(self.wait_for_new_leader(&leader, super::liveness_scenarios::OUTAGE_MAX), "seed {}", self.seed);
+    }
+
+    /// No file operation of the node ends for 30 s. Returns PD's list of stores at the end of that time.
+    pub fn list_stores_with_hung_disk(mut self) -> String {
+        self.start_scenario();
+        self.sim.disk(self.nodes[0].sim).slow(RECOVERY_LIMIT);
+        self.run_for(6 * SETTLE);
+        self.call_pd("GET", "/pd/api/v1/stores".into(), String::new())
+    }
+
+    /// Returns the latency of a put that arrives while the leader's idle log is sealed on a slow disk.
+    pub fn write_during_slow_seal(mut self) -> Duration {
+        self.nodes.iter_mut().for_each(|node| node.config.log.seal_after = Duration::from_millis(500));
+        let client = self.start_hibernating();
+        let node = self.nodes[self.must_get_leader().node].sim;
+        self.must_put(&client, "second", RECOVERY_LIMIT);
+        self.run_for(Duration::from_millis(400));
+        self.sim.disk(node).slow(Duration::from_millis(200));
+        self.run_for(Duration::from_millis(150));
+        let started = self.sim.now();
+        self.must_put(&client, "third", RECOVERY_LIMIT);
+        self.sim.now().since(started)
+    }
+
+    /// The only replica of a region has a corrupt block, and its shard is drained. Returns `/status` after 150 s.
+    pub fn drain_corrupt_shard(mut self) -> String {
+        (self.nodes[0].config.cores, self.nodes[0].config.shard.flush_age) = (2, SETTLE);
+        let client = self.start_scenario();
+        self.must_put(&client, "second", RECOVERY_LIMIT);
+        self.split_at(b"s", RECOVERY_LIMIT);
+        self.run_for(4 * SETTLE);
+        self.corrupt_default_cf(0);
+        self.kill(0);
+        self.nodes[0].config.cores = 1;
+        self.restart_node(0);
+        self.run_for(30 * SETTLE);
+        let address = self.nodes[0].config.status_listen.to_string();
+        let get = async move { net::fetch(&address, None, ("GET", "/status"), &[], SETTLE).await };
+        self.block_on(RECOVERY_LIMIT, get)
+            .map(|page| String::from_utf8_lossy(&page.body).into_owned())
+            .unwrap_or_default()
+    }
+
+    /// Backs up one piece of 6 MiB under a disk budget of 6 KiB/s. Returns how long that has taken.
+    ///
+    /// # Panics
+    /// If the backup fails.
+    pub fn back_up_slowly(mut self) -> Duration {
+        backup_client::reset_storage(self.seed, StorageFaults { delay_max: Duration::from_millis(1), error_rate: 0.0 });
+        let shard = &mut self.nodes[0].config.shard;
+        (shard.region_max_bytes, shard.split_check_diff_bytes) = (1 << 30, 1 << 30);
+        let (client, mut prng) = (self.start_scenario(), self.prng.fork());
+        self.block_on(RECOVERY_LIMIT, async move {
+            for number in 0..1536 {
+                let value = (0..512).flat_map(|_| prng.next_u64().to_le_bytes()).collect();
+                while client.put(&format!("key-{number}").into(), &value).await.result != CallResult::Done(()) {}
+            }
+        });
+        self.nodes[0].engines.disk_budget().set_limit(6 << 10);
+        let (started, selection) = (self.sim.now(), Selection { keyspace: None, start: "a".into(), end: "z".into() });
+        self.block_on(60 * RECOVERY_LIMIT, backup_client::back_up("slow", Mode::Raw, selection)).expect("a backup");
+        self.sim.now().since(started)
+    }
+}
