@@ -2,13 +2,14 @@
 //!
 //! | connection | carries |
 //! |---|---|
-//! | control | all Raft messages except appends, and small RPCs such as ReadIndex and CheckLeader |
+//! | control | heartbeats, votes and responses, and small RPCs such as ReadIndex and CheckLeader |
 //! | data | appends, in order |
+//! | long bounds | votes and merge notices with long region bounds; opened by the first one |
 //! | one per snapshot | that snapshot |
 //!
 //! Each has its own queue, HTTP/2 window and socket, so heartbeats, votes and responses never wait behind entries. The
 //! reordering is safe: a heartbeat commits only acknowledged entries, `MsgTimeoutNow` goes only to a follower that has
-//! acknowledged the whole log, and a follower read waits until its index is applied. Both message connections use
+//! acknowledged the whole log, and a follower read waits until its index is applied. All message connections use
 //! `BatchRaft`, so the receiver treats them alike.
 //!
 //! Raft tolerates loss, so sending never blocks a shard. Messages are dropped if their queue is full or their
@@ -35,7 +36,7 @@ use proto::tikvpb;
 
 use crate::types::{InjectedBug, MessageFaults, RemovedStores, ShardConfig, Transport};
 pub(crate) use queue::is_append;
-use queue::{Queue, recipient};
+use queue::{Queue, bounds_bytes, recipient};
 
 /// Bytes of appends in one batch.
 const DATA_BATCH_BYTES: usize = 1 << 20;
@@ -45,6 +46,8 @@ const CONTROL_BATCH_BYTES: usize = 64 << 10;
 pub const SMALL_BATCH_BYTES: usize = 4 * CONTROL_BATCH_BYTES;
 /// Bytes of control messages queued per store: several ticks' heartbeats for 10,000 regions.
 const CONTROL_QUEUE_BYTES: usize = 8 << 20;
+/// The most bytes of region bounds in a message on the control connection. One split can start a thousand elections.
+const CONTROL_BOUNDS_BYTES_MAX: usize = 512;
 /// Initial and maximum reconnect backoff. It doubles after each failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
@@ -105,6 +108,7 @@ struct Inner {
 enum Traffic {
     Control,
     Data,
+    LongBounds,
 }
 
 /// The connections to one store.
@@ -112,6 +116,7 @@ enum Traffic {
 struct RaftConnection {
     control: Connection,
     data: Connection,
+    long_bounds: Connection,
 }
 
 #[derive(Default)]
@@ -131,6 +136,7 @@ impl RaftConnection {
         match traffic {
             Traffic::Control => &self.control,
             Traffic::Data => &self.data,
+            Traffic::LongBounds => &self.long_bounds,
         }
     }
 }
@@ -226,7 +232,13 @@ impl Inner {
     }
 
     fn queue(self: &Rc<Self>, to: StoreId, message: RaftMessage) {
-        let traffic = if self.is_all_data || is_append(&message) { Traffic::Data } else { Traffic::Control };
+        let traffic = if self.is_all_data || is_append(&message) {
+            Traffic::Data
+        } else if bounds_bytes(&message) > CONTROL_BOUNDS_BYTES_MAX {
+            Traffic::LongBounds
+        } else {
+            Traffic::Control
+        };
         let connections = self.connections(to);
         let connection = connections.connection(traffic);
         if self.is_full(connection, traffic) {
@@ -245,7 +257,7 @@ impl Inner {
         let total =
             || self.stores.borrow().values().map(|connections| connections.data.queue.borrow().bytes()).sum::<usize>();
         match traffic {
-            Traffic::Control => bytes > CONTROL_QUEUE_BYTES,
+            Traffic::Control | Traffic::LongBounds => bytes > CONTROL_QUEUE_BYTES,
             Traffic::Data => {
                 bytes > DATA_BATCH_BYTES && (bytes > self.store_bytes_max || total() > self.total_bytes_max)
             }
@@ -350,8 +362,9 @@ async fn run(inner: Weak<Inner>, connections: Rc<RaftConnection>, store: StoreId
             }
         }
         if traffic == Traffic::Control {
-            // The data connection shares the network path, but takes much longer to tell a dead link from a slow one.
+            // The other connections share the network path, but take much longer to tell a dead link from a slow one.
             connections.data.abort.notify();
+            connections.long_bounds.abort.notify();
         }
         connection.channel.take();
         let messages = connection.queue.borrow_mut().clear();

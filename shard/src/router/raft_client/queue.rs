@@ -38,9 +38,15 @@ pub(crate) fn is_append(message: &RaftMessage) -> bool {
     field(message, TYPE) == MessageType::MsgAppend as u64
 }
 
+/// Returns the bytes of the region bounds in a message.
+pub(super) fn bounds_bytes(message: &RaftMessage) -> usize {
+    let of_target = message.merge_target.as_ref().map_or(0, |target| target.start_key.len() + target.end_key.len());
+    message.start_key.len() + message.end_key.len() + of_target
+}
+
 /// Estimates a message's size in memory.
 fn size(message: &RaftMessage) -> usize {
-    message.message.len() + 128
+    message.message.len() + bounds_bytes(message) + 128
 }
 
 /// Returns the region and peer ids of a message's recipient.
@@ -88,7 +94,7 @@ impl Queue {
 
     /// Adds a message, unless it repeats a large append that is in flight.
     pub(super) fn push(&mut self, message: RaftMessage, now: Instant) {
-        let is_large = message.message.len() >= TRACKED_BYTES_MIN;
+        let is_large = message.message.len() + bounds_bytes(&message) >= TRACKED_BYTES_MIN;
         if (is_large || !self.in_flight.is_empty()) && is_append(&message) {
             let (to, position) = (recipient(&message), position(&message));
             let repeats = |first: &InFlight| first.position == position && first.until.is_none_or(|until| now < until);

@@ -228,6 +228,24 @@ fn only_appends_wait_behind_a_large_entry() {
 }
 
 #[test]
+fn votes_with_long_bounds_delay_no_other_message() {
+    use MessageType::*;
+    for (votes, bound_bytes, delivered) in [(500, 7000, 500), (10, 3 * MIB, 2)] {
+        simulate(ShardConfig::default(), SLOW_LINK, async move |sender| {
+            let bound = Bytes::from(vec![b'k'; bound_bytes]);
+            let vote = RaftMessage { start_key: bound.clone(), end_key: bound, ..message(MsgRequestPreVote, 0, 0) };
+            (0..votes).for_each(|_| sender.client.send_raft(STORE, vote.clone()));
+            let others = [MsgHeartbeat, MsgRequestVote, MsgAppend];
+            others.into_iter().for_each(|kind| sender.send(kind, 0, 0));
+            executor::sleep(TICK).await;
+            assert_eq!(others.map(|kind| sender.receiver.count(kind)), [1; 3]);
+            executor::sleep(100 * TICK).await;
+            assert_eq!(sender.receiver.count(MsgRequestPreVote), delivered, "the queue is bounded in bytes");
+        });
+    }
+}
+
+#[test]
 fn a_probe_is_not_repeated_while_it_is_in_flight() {
     simulate(ShardConfig::default(), SLOW_LINK, async |sender| {
         let probe = || sender.send(MessageType::MsgAppend, 5, 6 * MIB);
