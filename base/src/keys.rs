@@ -12,6 +12,20 @@ pub const DATA_MIN: &[u8] = b"z";
 pub const DATA_MAX: &[u8] = b"{";
 /// Key of the shard's identity (`raft_serverpb.StoreIdent`).
 pub const STORE_IDENT: &[u8] = &[0x01, 0x01];
+/// The longest region bound. Votes, heartbeats to PD and region lookups carry both bounds of their region. Every key
+/// that a node can store fits, whatever its `storage.max-key-size` is.
+pub const BOUND_BYTES_MAX: usize = 40 << 10;
+
+/// Checks that `keys` are short enough to become region bounds.
+///
+/// # Errors
+/// The text for the client.
+pub fn check_bounds(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(), String> {
+    let Some(len) = keys.into_iter().map(|key| key.as_ref().len()).find(|len| *len > BOUND_BYTES_MAX) else {
+        return Ok(());
+    };
+    Err(format!("a region bound would have {len} bytes, and the limit is {BOUND_BYTES_MAX}; use a prefix of the key"))
+}
 
 /// Returns the engine key for `key`.
 pub fn data_key(key: &[u8]) -> Vec<u8> {

@@ -5,7 +5,7 @@ use mvcc::raw::RawMode;
 use proto::kvrpcpb as kv;
 
 use crate::request::Request;
-use crate::types::response::{CommandError, Outcome};
+use crate::types::response::{CommandError, Outcome, list_failure};
 use shard::SplitError;
 use shard::admin::{safe_bounds, split_at, split_keys_inside};
 
@@ -26,10 +26,13 @@ impl Request {
         if keys.is_empty() {
             return Err(CommandError::Request("no split key is inside the region".into()));
         }
-        let regions = split_at(&self.service.host, shard.ctx.id, region, keys).await.map_err(|error| match error {
-            SplitError::Region(error) => CommandError::Region(error),
-            SplitError::Pd(reason) => CommandError::Request(reason),
-        })?;
+        let regions = match split_at(&self.service.host, shard.ctx.id, region, keys).await {
+            Ok(regions) => regions,
+            Err(SplitError::Region(error)) => return Err(CommandError::Region(error)),
+            Err(SplitError::Pd(reason)) => return Err(CommandError::Request(reason)),
+            // Clients would retry any other form of the error.
+            Err(SplitError::LongKey(reason)) => return Ok(list_failure(reason)),
+        };
         let (left, right) = match regions.as_slice() {
             [left, right] => (Some(left.clone()), Some(right.clone())),
             _ => (None, None),

@@ -50,6 +50,9 @@ pub fn spawn_operator(host: &Rc<CoreHost>, operator: Operator) {
                 let region = operator.region;
                 match run_split(&host, operator).await {
                     Ok(regions) => tracing::debug!(%region, into = regions.len(), "split operator finished"),
+                    Err(OperatorError::Split(error @ SplitError::LongKey(_))) => {
+                        tracing::warn!(%region, %error, "refused a split operator");
+                    }
                     Err(error) => tracing::debug!(%region, %error, "split operator failed"),
                 }
             }

@@ -15,12 +15,18 @@ use crate::router::message::reply;
 use crate::state::Shard;
 use crate::types::{RegionError, busy};
 
+/// The most bytes of keys in one split, which is one Raft entry. BR sends up to 6 MiB.
+const KEYS_BYTES_MAX: usize = 8 << 20;
+
 /// Why a split failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum SplitError {
     /// PD did not allocate the ids.
     #[error("failed to allocate split ids from PD: {0}")]
     Pd(String),
+    /// A key is too long for a region bound, or all keys together are for one split.
+    #[error("{0}")]
+    LongKey(String),
     /// The region refused the split.
     #[error(transparent)]
     Region(#[from] RegionError),
@@ -34,6 +40,13 @@ pub async fn split_at(
     region: metapb::Region,
     keys: Vec<Vec<u8>>,
 ) -> Result<Vec<metapb::Region>, SplitError> {
+    base::keys::check_bounds(&keys).map_err(SplitError::LongKey)?;
+    let bytes: usize = keys.iter().map(Vec::len).sum();
+    if bytes > KEYS_BYTES_MAX {
+        return Err(SplitError::LongKey(format!(
+            "raft entry is too large: the split keys have {bytes} bytes, and the limit is {KEYS_BYTES_MAX}; send fewer"
+        )));
+    }
     let (reply, receiver) = reply();
     let count = u32::try_from(keys.len()).unwrap_or(u32::MAX);
     host.control(CoreId(0), CoordinatorMessage::AskSplit { region: region.clone(), count, reply });
