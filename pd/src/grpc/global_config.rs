@@ -16,7 +16,7 @@ pub(super) async fn store_global_config(
     request: StoreGlobalConfigRequest,
 ) -> Result<StoreGlobalConfigResponse, Status> {
     let prefix = prefix_of(&request.config_path)?;
-    let mut ops = Vec::new();
+    let (mut ops, mut bytes) = (Vec::new(), 0);
     for item in request.changes {
         let key = Bytes::from(format!("{prefix}{}", item.name));
         if item.kind() == EventType::Delete {
@@ -26,9 +26,11 @@ pub(super) async fn store_global_config(
         let value = if item.value.is_empty() { item.payload } else { Bytes::from(item.value) };
         let value = Bytes::copy_from_slice(&value);
         check_put(leader_state, &key, &value, 0)?;
+        bytes += key.len() + value.len();
         ops.push(Op::Put { key, value, lease: 0 });
     }
     check_ops(ops.len())?;
+    leader_state.check_size(bytes)?;
     leader_state.write(|state| state.commit(ops)).await?;
     Ok(StoreGlobalConfigResponse { error: None })
 }

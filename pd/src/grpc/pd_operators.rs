@@ -4,6 +4,7 @@ use crate::leader::LeaderState;
 use crate::leader::scheduling::keyspace_bounds::split_all_keyspaces;
 use crate::leader::scheduling::scatter::{ScatterResult, scatter_regions};
 use crate::leader::scheduling::split::split_at;
+use base::keys::check_bounds;
 use proto::pdpb::*;
 use proto::rpc::Status;
 
@@ -64,6 +65,7 @@ pub(super) async fn split_regions(
     leader_state: &LeaderState,
     request: SplitRegionsRequest,
 ) -> Result<SplitRegionsResponse, Status> {
+    check_bounds(&request.split_keys).map_err(Status::invalid_argument)?;
     let (finished_percentage, regions_id) = split_at(leader_state, &request.split_keys, request.retry_limit).await;
     // An API V2 node is starting, and waits for the bounds of all keyspaces.
     if request.split_keys == base::keyspace::bounds(0) {
@@ -76,6 +78,7 @@ pub(super) async fn split_and_scatter_regions(
     leader_state: &LeaderState,
     request: SplitAndScatterRegionsRequest,
 ) -> Result<SplitAndScatterRegionsResponse, Status> {
+    check_bounds(&request.split_keys).map_err(Status::invalid_argument)?;
     let (split_finished_percentage, regions_id) =
         split_at(leader_state, &request.split_keys, request.retry_limit).await;
     let scattered = scatter_regions(leader_state, &regions_id, &request.group, request.retry_limit).await?;

@@ -43,6 +43,12 @@ pub(super) async fn report_min_resolved_ts(
         let header = leader_state.header_of(&ClusterError::StoreNotFound(id));
         return Ok(ReportMinResolvedTsResponse { header });
     }
+    // The cluster's minimum never decreases. A store without leaders reports the largest number.
+    let ts = base::TimeStamp(request.min_resolved_ts);
+    if !ts.is_max() && ts.millis() > leader_state.peek().timestamp_bound() {
+        let header = leader_state.error(ErrorType::Unknown, format!("the resolved timestamp {} is ahead of PD", ts.0));
+        return Ok(ReportMinResolvedTsResponse { header });
+    }
     leader_state.regions.report_resolved_ts(id, request.min_resolved_ts);
     Ok(ReportMinResolvedTsResponse { header: leader_state.header() })
 }

@@ -117,6 +117,7 @@ fn split(body: &Body) -> Result<Request, Failure> {
     if policy != CheckPolicy::Usekey && !keys.is_empty() {
         return Err(Failure::bad_request("split-region with keys needs the policy usekey"));
     }
+    base::keys::check_bounds(&keys).map_err(Failure::bad_request)?;
     Ok(Request::Split(policy, keys))
 }
 

@@ -218,6 +218,7 @@ pub(super) async fn split(leader_state: &LeaderState, request: &HttpRequest) -> 
     let key = |key: &Value| key.as_str().and_then(|digits| unhex(digits.as_bytes()));
     let keys: Option<Vec<Bytes>> = body["split_keys"].as_array().and_then(|keys| keys.iter().map(key).collect());
     let keys = keys.ok_or_else(|| Failure::bad_request("split_keys should be provided, in hexadecimal digits"))?;
+    base::keys::check_bounds(&keys).map_err(Failure::bad_request)?;
     let (percentage, regions) = split_at(leader_state, &keys, body["retry_limit"].as_u64().unwrap_or(0)).await;
     ok(json!({ "processed-percentage": percentage, "regions-id": regions }))
 }

@@ -9,7 +9,7 @@ use crate::metrics::add;
 use crate::signal::Signal;
 use base::{Instant, LOGICAL_BITS};
 use executor::Class;
-use pd_core::tso::{AllocError, Oracle, Timestamp};
+use pd_core::tso::{AllocError, LOGICAL_END, Oracle, Timestamp};
 use proto::Watermarks;
 use proto::rpc::Status;
 use std::cell::{Cell, RefCell};
@@ -103,7 +103,7 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
                 }
                 return leader_state.check_serving().map(|()| timestamp);
             }
-            Err(AllocError::LogicalExhausted) if rounds == ROUNDS_MAX => {
+            Err(AllocError::LogicalExhausted) if rounds == ROUNDS_MAX || u64::from(count) >= LOGICAL_END => {
                 return Err(Status::unknown(
                     "[PD:tso:ErrGenerateTimestamp]generate timestamp failed, generate tso maximum number of retries exceeded",
                 ));

@@ -65,7 +65,9 @@ pub(super) struct KeyRange {
 impl LabelRule {
     /// Validates a rule from a request, starts its TTLs, and drops the labels that have expired.
     pub fn accept(self, now: UnixTime) -> Result<LabelRule, LabelRuleError> {
-        self.resolve(now)?.unexpired(now).ok_or_else(|| invalid("region label with expired ttl"))
+        let rule = self.resolve(now)?;
+        base::keys::check_bounds(rule.data.iter().flat_map(|range| [&range.start, &range.end])).map_err(invalid)?;
+        rule.unexpired(now).ok_or_else(|| invalid("region label with expired ttl"))
     }
 
     /// Decodes a stored rule. Its labels may have expired.

@@ -15,10 +15,12 @@ use std::collections::BTreeMap;
 
 /// Maximum number of groups. The least recently used one is evicted.
 const GROUPS_MAX: usize = 64;
+/// Only this many bytes of a name are kept. Groups whose names differ later are spread as one.
+const NAME_BYTES_MAX: usize = 1024;
 
 /// The placements of each scatter group so far.
 #[derive(Debug, Default)]
-pub struct Groups(BTreeMap<String, Group>);
+pub struct Groups(BTreeMap<Vec<u8>, Group>);
 
 /// Peer and leader counts of one group, by store.
 #[derive(Clone, Debug, Default)]
@@ -40,7 +42,7 @@ pub struct ScatterPlacement {
 impl Groups {
     /// Plans the placement of one region of a group. Call [`Groups::record`] once the plan is admitted.
     pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, group: &str) -> ScatterPlacement {
-        let group = self.0.get(group).cloned().unwrap_or_default();
+        let group = self.0.get(kept_name(group)).cloned().unwrap_or_default();
         let may_move = ctx.cluster.config.enable_joint_consensus && super::merge::is_fully_replicated(ctx, region);
         let pairs = if may_move { pick_moves(ctx, region, &group) } else { Vec::new() };
         let (mut steps, from) = ctx.replace_all(region, &pairs).unwrap_or_default();
@@ -70,6 +72,7 @@ impl Groups {
 
     /// Adds a region's placement to its group's counts.
     pub fn record(&mut self, group: &str, scattered: &ScatterPlacement, now: Instant) {
+        let group = kept_name(group);
         if self.0.len() >= GROUPS_MAX && !self.0.contains_key(group) {
             let oldest = self.0.iter().min_by_key(|(_, group)| group.used).map(|(name, _)| name.clone());
             oldest.and_then(|name| self.0.remove(&name));
@@ -79,6 +82,10 @@ impl Groups {
         scattered.stores.iter().for_each(|store| *group.peers.entry(*store).or_default() += 1);
         scattered.leader.iter().for_each(|store| *group.leaders.entry(*store).or_default() += 1);
     }
+}
+
+fn kept_name(group: &str) -> &[u8] {
+    &group.as_bytes()[..group.len().min(NAME_BYTES_MAX)]
 }
 
 /// Pairs each peer that should move with its replacement, on a store that has fewer peers of the group and does not
@@ -123,7 +130,7 @@ mod tests {
             let scattered = groups.plan(&env.context(), region, "g");
             groups.record("g", &scattered, NOW);
         }
-        let group = &groups.0["g"];
+        let group = &groups.0[kept_name("g")];
         assert_eq!(group.peers.values().sum::<u64>(), 18);
         assert!((1..=6).all(|store| group.peers[&store] == 3), "{group:?}");
         assert!(group.leaders.values().all(|leaders| *leaders <= 2), "{group:?}");
@@ -144,6 +151,8 @@ mod tests {
         for index in 0..=GROUPS_MAX {
             groups.record(&format!("{index}"), &unmoved, NOW + std::time::Duration::from_secs(index as u64));
         }
-        assert!(groups.0.len() == GROUPS_MAX && !groups.0.contains_key("0"));
+        assert!(groups.0.len() == GROUPS_MAX && !groups.0.contains_key(kept_name("0")));
+        groups.record(&"g".repeat(1 << 20), &unmoved, NOW);
+        assert_eq!(groups.0.keys().map(Vec::len).max(), Some(NAME_BYTES_MAX));
     }
 }

@@ -58,6 +58,17 @@ pub enum ClusterError {
     Refused(String),
 }
 
+/// Bounds a store's record, which every client loads.
+fn check_size(store: &metapb::Store) -> Result<(), ClusterError> {
+    const BYTES_MAX: usize = 64 << 10;
+    match store.encoded_len() {
+        ..=BYTES_MAX => Ok(()),
+        bytes => Err(ClusterError::InvalidValue(format!(
+            "the store's record would have {bytes} bytes, and the limit is {BYTES_MAX}; shorten its labels"
+        ))),
+    }
+}
+
 impl State {
     /// Returns whether the cluster is bootstrapped.
     pub fn is_bootstrapped(&self) -> bool {
@@ -170,6 +181,7 @@ impl State {
         {
             return Err(ClusterError::Tombstone);
         }
+        check_size(store)?;
         check_engine(store)?;
         self.check_address(store)?;
         self.check_version(store)?;
@@ -197,6 +209,7 @@ impl State {
     pub fn set_labels(&mut self, id: u64, labels: &[metapb::StoreLabel], force: bool) -> Result<(), ClusterError> {
         let mut store = self.store(id).ok_or(ClusterError::StoreNotFound(id))?;
         store.labels = if force { labels.to_vec() } else { merge_labels(store.labels, labels) };
+        check_size(&store)?;
         check_engine(&store)?;
         self.save_store(&store);
         Ok(())

@@ -87,6 +87,7 @@ fn check_new_rules(leader_state: &LeaderState, set: &RuleSet) -> Result<(), Rule
     let scheduler = leader_state.scheduler();
     let stores = scheduler.stores().values().filter(|store| store.state != StoreState::Tombstone);
     for rule in set.rules_not_in(scheduler.rules().set()) {
+        base::keys::check_bounds([&rule.start_key, &rule.end_key]).map_err(RuleError::Content)?;
         if scheduler.config().key_type != "raw" {
             rule.check_encoding()?;
         }
