@@ -1,4 +1,4 @@
-//! Checks the keys of an encoded region command, in one pass over its fields and without an allocation.
+//! Checks the keys and timestamps of an encoded command, in one pass over its fields and without an allocation.
 //!
 //! Only keys count, never the keyspace or region in the context. The pass agrees with a full decoder: an absent key is
 //! the empty key, and the last occurrence of a singular field wins.
@@ -40,14 +40,20 @@ pub(crate) enum Field {
     /// The coprocessor's `StoreBatchTask`s.
     Tasks,
     ColumnFamily,
-    /// A timestamp that raises `max_ts`.
-    Timestamp,
+    /// A timestamp that raises `max_ts`. The largest number stands for the newest version, and raises nothing.
+    ReadTs,
+    /// A timestamp that is stored in a lock or a write record.
+    StoredTs,
+    /// `TxnInfo`s, whose start and commit timestamps are stored.
+    Outcomes,
 }
 
 const PAIR_KEY: u32 = 2;
 const RANGE_START: u32 = 1;
 const RANGE_END: u32 = 2;
 const TASK_RANGES: u32 = 4;
+const OUTCOME_START_TS: u32 = 1;
+const OUTCOME_COMMIT_TS: u32 = 2;
 
 /// The rule of a region command: its effect, and the numbers of the fields that matter.
 #[derive(Debug)]
@@ -83,8 +89,13 @@ impl Command {
             Effect::ScanLocks => Roles::GC.or(Roles::CDC),
             Effect::Cleanup | Effect::Resolve | Effect::CheckPrimary | Effect::CheckSecondaries => Roles::GC,
         };
+        let may_drift = rights.has(Roles::TIDB);
         if rights.has(exempt) {
-            return Ok(Admission::default());
+            let found = if may_drift { Ok(Found::default()) } else { self.scan(&rights.read, request) };
+            return Ok(Admission {
+                timestamp: found.map_err(|_| Denial::Malformed)?.timestamp,
+                ..Admission::default()
+            });
         }
         let within = |spans: &Spans, denial: Denial| {
             let found = self.scan(spans, request).map_err(|_| Denial::Malformed)?;
@@ -114,7 +125,7 @@ impl Command {
                 (within(&Spans::from_iter([of_prefix("")]), Denial::Read)?, !rights.write.covers(b"", b""))
             }
         };
-        Ok(Admission { timestamp: if rights.has(Roles::GC) { 0 } else { found.timestamp }, needs_supervision })
+        Ok(Admission { timestamp: if may_drift { 0 } else { found.timestamp }, needs_supervision })
     }
 
     fn scan(&self, spans: &Spans, request: &[u8]) -> Result<Found, ShallowError> {
@@ -151,8 +162,14 @@ impl Command {
                     }
                 }
                 Field::ColumnFamily => found.names_cf |= !matches!(value.message(number)?, b"" | b"default"),
-                Field::Timestamp => match value.varint(number)? {
-                    // It stands for the newest version, and raises nothing.
+                Field::StoredTs => found.timestamp = found.timestamp.max(value.varint(number)?),
+                Field::Outcomes => {
+                    for field in Fields::new(value.message(number)?) {
+                        let (number @ (OUTCOME_START_TS | OUTCOME_COMMIT_TS), ts) = field? else { continue };
+                        found.timestamp = found.timestamp.max(ts.varint(number)?);
+                    }
+                }
+                Field::ReadTs => match value.varint(number)? {
                     u64::MAX => {}
                     timestamp => found.timestamp = found.timestamp.max(timestamp),
                 },

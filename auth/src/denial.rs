@@ -23,7 +23,7 @@ pub enum Denial {
     ColumnFamily,
     #[error("the user's roles do not cover these keys of PD's etcd")]
     Etcd,
-    #[error("PD has not allocated the request's timestamp")]
+    #[error("PD has not allocated the request's timestamp; take timestamps from PD, not from a clock")]
     Timestamp,
     #[error("the transaction is still running, and the user has no readwrite grant for its keys")]
     RunningTransaction,

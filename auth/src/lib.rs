@@ -23,6 +23,8 @@ mod rule;
 mod settings;
 mod spans;
 pub mod table;
+#[cfg(test)]
+mod timestamp_tests;
 
 pub use builtin::Roles;
 pub use change::{Change, ChangeError};

@@ -6,7 +6,9 @@
 use proto::shallow::tag;
 
 use crate::command::Effect::{self, Read, Write};
-use crate::command::Field::{ColumnFamily, End, Key, Keys, Pairs, Ranges, Reverse, Start, Tasks, Timestamp};
+use crate::command::Field::{
+    ColumnFamily, End, Key, Keys, Outcomes, Pairs, Ranges, ReadTs, Reverse, Start, StoredTs, Tasks,
+};
 use crate::messages::{self, HOLDERS};
 use crate::rule::Rule::{Anyone, Change, ChangeOf, Feed, Message, Relay, Role, User};
 use crate::{Command, Roles, Rule};
@@ -136,28 +138,28 @@ tikv! {
     "RawCompareAndSwap" => keys!(Write, Key = 2, ColumnFamily = 6);
     "RawCoprocessor", RAW_COPROCESSOR => keys!(Write, Ranges = 4);
 
-    "KvGet", GET => keys!(Read, Key = 2, Timestamp = 3);
-    "KvBatchGet", BATCH_GET => keys!(Read, Keys = 2, Timestamp = 3);
-    "KvScan", SCAN => keys!(Read, Start = 2, Timestamp = 4, Reverse = 6, End = 7);
-    "Coprocessor", COPROCESSOR => keys!(Read, Ranges = 4, Timestamp = 7, Tasks = 11);
+    "KvGet", GET => keys!(Read, Key = 2, ReadTs = 3);
+    "KvBatchGet", BATCH_GET => keys!(Read, Keys = 2, ReadTs = 3);
+    "KvScan", SCAN => keys!(Read, Start = 2, ReadTs = 4, Reverse = 6, End = 7);
+    "Coprocessor", COPROCESSOR => keys!(Read, Ranges = 4, ReadTs = 7, Tasks = 11);
     "MvccGetByKey" => keys!(Read, Key = 2);
-    "KvBufferBatchGet", BUFFER_BATCH_GET => keys!(Write, Keys = 2, Timestamp = 3);
-    "KvPrewrite", PREWRITE => keys!(Write, Pairs = 2, Key = 3, Timestamp = 4, Timestamp = 9, Keys = 12);
-    "KvPessimisticLock", PESSIMISTIC_LOCK => keys!(Write, Pairs = 2, Key = 3, Timestamp = 4, Timestamp = 6);
-    "KvFlush", FLUSH => keys!(Write, Pairs = 2, Key = 3, Timestamp = 4);
-    "KvTxnHeartBeat", TXN_HEART_BEAT => keys!(Write, Key = 2);
-    "KvCommit", COMMIT => keys!(Write, Keys = 3);
-    "KvBatchRollback", BATCH_ROLLBACK => keys!(Write, Timestamp = 2, Keys = 3);
+    "KvBufferBatchGet", BUFFER_BATCH_GET => keys!(Write, Keys = 2, ReadTs = 3);
+    "KvPrewrite", PREWRITE => keys!(Write, Pairs = 2, Key = 3, StoredTs = 4, StoredTs = 9, StoredTs = 10, Keys = 12);
+    "KvPessimisticLock", PESSIMISTIC_LOCK => keys!(Write, Pairs = 2, Key = 3, StoredTs = 4, StoredTs = 6, StoredTs = 11);
+    "KvFlush", FLUSH => keys!(Write, Pairs = 2, Key = 3, StoredTs = 4, StoredTs = 5);
+    "KvTxnHeartBeat", TXN_HEART_BEAT => keys!(Write, Key = 2, StoredTs = 5);
+    "KvCommit", COMMIT => keys!(Write, StoredTs = 2, Keys = 3, StoredTs = 4);
+    "KvBatchRollback", BATCH_ROLLBACK => keys!(Write, StoredTs = 2, Keys = 3);
     "KvDeleteRange", DELETE_RANGE => keys!(Write, Start = 2, End = 3);
     "SplitRegion" => keys!(Effect::Split, Keys = 2, Keys = 3);
 
-    "KvScanLock", SCAN_LOCK => keys!(Effect::ScanLocks, Timestamp = 2, Start = 3, End = 5);
-    "KvCleanup", CLEANUP => keys!(Effect::Cleanup, Key = 2, Timestamp = 3);
-    "KvResolveLock", RESOLVE_LOCK => keys!(Effect::Resolve, Keys = 5);
-    "KVPessimisticRollback", PESSIMISTIC_ROLLBACK => keys!(Effect::Resolve, Keys = 4);
+    "KvScanLock", SCAN_LOCK => keys!(Effect::ScanLocks, ReadTs = 2, Start = 3, End = 5);
+    "KvCleanup", CLEANUP => keys!(Effect::Cleanup, Key = 2, StoredTs = 3);
+    "KvResolveLock", RESOLVE_LOCK => keys!(Effect::Resolve, StoredTs = 2, StoredTs = 3, Outcomes = 4, Keys = 5);
+    "KVPessimisticRollback", PESSIMISTIC_ROLLBACK => keys!(Effect::Resolve, ReadTs = 2, Keys = 4);
     "KvCheckTxnStatus", CHECK_TXN_STATUS =>
-        keys!(Effect::CheckPrimary, Key = 2, Timestamp = 3, Timestamp = 4, Timestamp = 5);
-    "KvCheckSecondaryLocks", CHECK_SECONDARY_LOCKS => keys!(Effect::CheckSecondaries, Keys = 2, Timestamp = 3);
+        keys!(Effect::CheckPrimary, Key = 2, StoredTs = 3, ReadTs = 4, ReadTs = 5);
+    "KvCheckSecondaryLocks", CHECK_SECONDARY_LOCKS => keys!(Effect::CheckSecondaries, Keys = 2, StoredTs = 3);
 
     "GetHealthFeedback", GET_HEALTH_FEEDBACK => User;
     "GetStoreSafeTS" => User;

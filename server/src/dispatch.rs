@@ -185,6 +185,7 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
 fn handle_txn_message(service: &Rc<TikvService>, message: TxnMessage) {
     match message {
         TxnMessage::TxnStatus(statuses) => service.record_txn_statuses(&statuses),
+        TxnMessage::NeedsPd(region) => service.require_pd(region),
         TxnMessage::SafeTs { start, end, reply } => reply.send(service.min_safe_ts(&start, &end)),
         TxnMessage::Resolve { fresh, reply } => {
             let service = service.clone();

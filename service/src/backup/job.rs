@@ -8,7 +8,7 @@ use mvcc::backup::{RawSelection, Selection, TxnSelection};
 use mvcc::raw::{RawMode, RawReader};
 use mvcc::txn::TimeStamp;
 use proto::backup::{BackupMode, BackupRequest, ClusterIdError, CompressionType};
-use proto::kvrpcpb::{ApiVersion, Context, KeyRange};
+use proto::kvrpcpb::{ApiVersion, Context, KeyRange, RequestOrigin};
 use shard::RegionError;
 
 use super::error::BackupError;
@@ -94,7 +94,11 @@ async fn txn_selection(service: &TikvService, request: &BackupRequest) -> Result
     if end_ts.is_zero() || end_ts.is_max() || start_ts > end_ts {
         return Err(invalid("end_version must be a timestamp from PD, and not below start_version"));
     }
-    match service.concurrency.validate_ts(&service.host, end_ts).await {
+    let checked = match request.context.as_ref().map(Context::request_origin) {
+        Some(RequestOrigin::TiDb) => service.concurrency.validate_ts(&service.host, end_ts).await,
+        _ => service.concurrency.clock.check_reached(&service.host, end_ts).await,
+    };
+    match checked {
         Ok(()) => Ok(TxnSelection { start_ts, end_ts }),
         Err(RegionError::InvalidMaxTs(ts)) => Err(invalid(format!("end_version {ts} is in the future"))),
         Err(error) => Err(error.into()),

@@ -19,7 +19,7 @@ use super::CdcLimits;
 use super::feed::Feed;
 use crate::TikvService;
 use crate::state::cdc_metrics::CdcMetrics;
-use crate::state::concurrency_manager::PD_TIMEOUT;
+use crate::state::pd_clock::PD_TIMEOUT;
 
 const FEEDS_PER_SLICE: usize = 256;
 
@@ -107,7 +107,7 @@ impl Resolver {
         let TikvService { host, concurrency, causal_ts, .. } = &*self.service;
         let fresh = match host.node.api {
             ApiMode::V2 => TimeStamp(causal_ts.renew(host, PD_TIMEOUT).await?),
-            _ => concurrency.fetch(host, PD_TIMEOUT).await.ok()?,
+            _ => concurrency.clock.fetch(host, PD_TIMEOUT).await.ok()?,
         };
         concurrency.update_max_ts(fresh);
         Some(fresh)

@@ -25,7 +25,7 @@ use super::feed::{Feed, Inbox};
 use super::quota::Charge;
 use crate::request::start_repair_on;
 use crate::state::backup_metrics::{Tracked, add};
-use crate::state::concurrency_manager::{PD_TIMEOUT, busy};
+use crate::state::pd_clock::{PD_TIMEOUT, busy};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 

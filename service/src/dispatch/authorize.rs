@@ -9,11 +9,12 @@ use executor::Class;
 use mvcc::txn::TimeStamp;
 use net::{Caller, Refusal};
 use proto::rpc::Status;
+use proto::shallow::tag;
 use shard::{ApiMode, RequestTimes};
 
 use super::refusal;
+use super::router::parse_header;
 use crate::TikvService;
-use crate::state::concurrency_manager::PD_TIMEOUT;
 use crate::types::command;
 
 /// The keys of a larger request are checked in the blocking pool.
@@ -42,7 +43,7 @@ impl Call<'_> {
         let outcome = match rule {
             Some(Rule::Command(rule)) if self.body.len() > CHECKED_ON_CORE_MAX => return Verdict::Deferred(rule),
             Some(Rule::Command(rule)) => match rule.check(&self.caller.rights(), self.has_keyspaces(), self.body) {
-                Ok(admission) if admission.needs_supervision || !self.is_current(admission) => {
+                Ok(admission) if admission.needs_supervision || !self.is_confirmed(admission) => {
                     return Verdict::Deferred(rule);
                 }
                 outcome => outcome.map(drop),
@@ -66,8 +67,24 @@ impl Call<'_> {
         self.service.host.node.api == ApiMode::V2
     }
 
-    fn is_current(&self, admission: Admission) -> bool {
-        self.service.concurrency.is_current(TimeStamp(admission.timestamp), self.times.arrived)
+    fn is_confirmed(&self, admission: Admission) -> bool {
+        TimeStamp(admission.timestamp) <= self.service.concurrency.clock.newest()
+    }
+
+    /// Returns whether PD has reached `ts`. After an error, the client should retry.
+    async fn await_timestamp(&self, ts: TimeStamp) -> Result<bool, String> {
+        let (clock, host) = (&self.service.concurrency.clock, &self.service.host);
+        match clock.wait_for(host, ts).await {
+            // The drift of another caller may have pushed an async commit this far. It is decided, and must finish.
+            Ok(false) if matches!(self.tag, tag::COMMIT | tag::RESOLVE_LOCK) && clock.is_plausible(ts) => {
+                Err("PD has yet to reach the commit timestamp".into())
+            }
+            Err(reason) => {
+                clock.report_unconfirmed(host, parse_header(self.body).await.unwrap_or_default().region, ts);
+                Err(reason)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Returns the response to a command whose verdict was deferred.
@@ -81,9 +98,9 @@ impl Call<'_> {
             rule.check(&rights, has_keyspaces, &body)
         };
         let checked = match checked {
-            Ok(admission) if !self.is_current(admission) => {
-                match self.service.concurrency.fetch(&self.service.host, PD_TIMEOUT).await {
-                    Ok(newest) => Denial::Timestamp.unless(admission.timestamp <= newest.0).map(|()| admission),
+            Ok(admission) if !self.is_confirmed(admission) => {
+                match self.await_timestamp(TimeStamp(admission.timestamp)).await {
+                    Ok(is_reached) => Denial::Timestamp.unless(is_reached).map(|()| admission),
                     Err(_) if !self.caller.is_enforced() => Ok(admission),
                     Err(reason) => return Ok(refusal::busy(self.tag, format!("timestamps: {reason}"))),
                 }
@@ -106,7 +123,7 @@ impl Call<'_> {
 
     pub(super) fn name(&self) -> &'static str {
         let name = Some(command::name(self.tag)).filter(|name| !name.is_empty());
-        name.or(proto::shallow::tag::name(self.tag)).unwrap_or("an unknown batch command")
+        name.or(tag::name(self.tag)).unwrap_or("an unknown batch command")
     }
 
     fn deny(&self, denial: Denial) -> Result<(), Refusal> {

@@ -19,7 +19,7 @@ use proto::shallow::tag;
 use super::authorize::Call;
 use super::refusal;
 use crate::LockResolver;
-use crate::state::concurrency_manager::PD_TIMEOUT;
+use crate::state::pd_clock::PD_TIMEOUT;
 use crate::types::response::{ErrorResponse, encode_region_error};
 
 /// The lock TTL of stock clients. A reader cannot make a younger transaction fail for a lock that is yet to be written.
@@ -137,12 +137,6 @@ impl Call<'_> {
         if let Some((first, last)) = keys.first().zip(keys.last()) {
             (scan.start_key, scan.end_key) = ((*first).clone(), successor(last));
         }
-        // The scan raises `max_ts`, and no transaction has started in the future.
-        if !self.service.concurrency.is_current(TimeStamp(scan.max_version), executor::now())
-            || scan.max_version == u64::MAX
-        {
-            scan.max_version = scan.max_version.min(self.now().await?.0);
-        }
         let mut may_rescan = true;
         'scan: loop {
             let found = self.scan_locks(&scan).await?;
@@ -216,7 +210,7 @@ impl Call<'_> {
     }
 
     async fn now(&self) -> Result<TimeStamp, Stop> {
-        let fetched = self.service.concurrency.fetch(&self.service.host, PD_TIMEOUT).await;
+        let fetched = self.service.concurrency.clock.fetch(&self.service.host, PD_TIMEOUT).await;
         fetched.map_err(|reason| self.busy(format!("timestamps: {reason}")))
     }
 

@@ -49,6 +49,7 @@ pub(super) async fn with_file<T>(
 ) -> Result<T, Status> {
     let context = request.context.clone().unwrap_or_default();
     importer.check_cluster(&context)?;
+    importer.check_timestamp(request.rewrite_rule.as_ref().map_or(0, |rule| rule.new_timestamp)).await?;
     let meta = request.sst.as_ref().ok_or_else(|| refusal("the request has no SST meta"))?;
     let cipher = Cipher::from_info(request.cipher_info.as_ref()).map_err(refusal)?;
     let storage = Storage::open(&request.storage_backend.clone().unwrap_or_default()).await.map_err(refusal)?;

@@ -29,6 +29,7 @@ use shard::staging::ImportConfig;
 use shard::{CoreHost, RegionError, ShardConfig, check_store};
 
 use crate::state::WRONG_CLUSTER;
+use crate::state::pd_clock::{PdClock, StoredTsError};
 use crate::types::errors::region_error;
 pub use check::add_check_service;
 
@@ -43,7 +44,7 @@ const BOTTOMMOST_LEVEL: i32 = -1;
 
 /// Adds the import services of the core of `host` to `router`.
 pub fn add_services(router: net::Router, host: &Rc<CoreHost>, config: &ShardConfig) -> net::Router {
-    let importer = Rc::new(Importer { host: host.clone(), config: config.import });
+    let importer = Rc::new(Importer { host: host.clone(), config: config.import, clock: Rc::default() });
     router.add(Rc::new(ImportSstService::new(importer))).add(Rc::new(peer::PeerService(host.clone())))
 }
 
@@ -51,6 +52,7 @@ pub fn add_services(router: net::Router, host: &Rc<CoreHost>, config: &ShardConf
 struct Importer {
     host: Rc<CoreHost>,
     config: ImportConfig,
+    clock: Rc<PdClock>,
 }
 
 impl Importer {
@@ -58,6 +60,14 @@ impl Importer {
     fn check_cluster(&self, context: &Context) -> Result<(), Status> {
         let is_own = context.cluster_id == 0 || context.cluster_id == self.host.node.cluster.0;
         if is_own { Ok(()) } else { Err(Status::invalid_argument(WRONG_CLUSTER)) }
+    }
+
+    /// Checks the timestamp that a client gives to imported versions.
+    async fn check_timestamp(&self, ts: u64) -> Result<(), Status> {
+        self.clock.check_stored(&self.host, base::TimeStamp(ts)).await.map_err(|error| match error {
+            StoredTsError::Future(reason) => Status::invalid_argument(reason),
+            StoredTsError::Unchecked(reason) => Status::unavailable(format!("timestamps: {reason}")),
+        })
     }
 
     /// Checks that the node accepts ingestions now.

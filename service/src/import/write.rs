@@ -27,6 +27,7 @@ pub(super) async fn receive(
     let (txn_source, api) = (context.txn_source, importer.host.node.api);
     while let Some(request) = next(&mut requests).await? {
         let Some(write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };
+        importer.check_timestamp(batch.commit_ts).await?;
         stager = stager.run(move |stager| put_batch(stager, batch, txn_source, api)).await?;
     }
     stager.finish(&meta).await
@@ -68,6 +69,9 @@ pub(super) async fn receive_raw(
     let (api, start) = (importer.host.node.api, executor::unix_time().seconds());
     while let Some(request) = next(&mut requests).await? {
         let Some(raw_write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };
+        if api == ApiMode::V2 {
+            importer.check_timestamp(batch.ts).await?;
+        }
         stager = stager.run(move |stager| put_raw_batch(stager, &batch, api, start)).await?;
     }
     stager.finish(&meta).await

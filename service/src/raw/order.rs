@@ -13,7 +13,7 @@ use shard::{LatchGuard, LatchSet, PendingWrite, RegionError, WriteOptions, Write
 
 use crate::request::Request;
 use crate::state::causal_ts::InFlight;
-use crate::state::concurrency_manager::PD_TIMEOUT;
+use crate::state::pd_clock::PD_TIMEOUT;
 use crate::types::response::Outcome;
 
 /// The timestamp of a write, which is 0 except under API V2.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use base::{CoreId, RegionId};
 
-use crate::state::concurrency_manager::{PD_TIMEOUT, busy, run_while};
+use crate::state::concurrency_manager::run_while;
+use crate::state::pd_clock::{PD_TIMEOUT, busy};
 use shard::{CoordinatorMessage, CoreHost, RegionError, reply};
 
 /// Timestamps per batch. Unused ones are skipped.

@@ -13,21 +13,15 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{CoreId, Instant, RegionId};
+use base::RegionId;
 use bytes::Bytes;
 use executor::PoolDrop;
 use futures_util::future::select;
 use mvcc::txn::{Lock, LocksByKey, MemoryLocks, ReadOptions, TimeStamp, TxnError};
 
 use crate::TikvService;
-use shard::{CoordinatorMessage, CoreHost, InjectedBug, RegionError, reply};
-
-/// How long a request waits for a timestamp. This covers a PD restart or leader transfer, which matters because some
-/// clients pass `ServerIsBusy` on to the application.
-pub(crate) const PD_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// How long a stale read waits for PD. Its client has a quick alternative: an ordinary read at the leader.
-const STALE_READ_PD_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::state::pd_clock::{PD_TIMEOUT, PdClock, busy};
+use shard::{CoreHost, InjectedBug, RegionError};
 
 /// Pause after a failed attempt to sync `max_ts` in the background.
 const SYNC_PAUSE: Duration = Duration::from_millis(200);
@@ -37,20 +31,12 @@ const EVICTION_DELAY: Duration = Duration::from_secs(1);
 /// The most leaders that a shard gives away per [`SYNC_PAUSE`].
 const EVICTIONS_MAX: usize = 64;
 
-/// How far a client's timestamp may be ahead of PD's clock (`max-ts.max-drift`).
-const DRIFT_MS_MAX: u64 = 60_000;
-/// The same for a tenant. PD's clock advances in steps of 50 ms, and its timestamps take time to arrive.
-const TENANT_DRIFT_MS_MAX: u64 = 100;
-/// For how long a timestamp from PD tells that clock's time this closely, at a drift of 100 ppm.
-const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(600);
-
 #[derive(Default)]
 pub(crate) struct ConcurrencyManager {
     locks: RefCell<MemoryLocks>,
     /// The [`CoreHost::ts_generation`], which counts the invalidations, at the start of the last successful sync.
     synced_generation: Cell<Option<u64>>,
-    /// The newest timestamp received from PD, and when it arrived.
-    newest: Cell<Option<(TimeStamp, Instant)>>,
+    pub(crate) clock: Rc<PdClock>,
 }
 
 /// Removes its memory locks on drop.
@@ -175,38 +161,23 @@ impl ConcurrencyManager {
     /// Raises `max_ts` to a fresh timestamp, which covers every invalidation before this call.
     async fn sync_once(&self, host: &CoreHost, wait: Duration) -> Result<(), String> {
         let generation = host.ts_generation();
-        self.update_max_ts(self.fetch(host, wait).await?);
+        self.update_max_ts(self.clock.fetch(host, wait).await?);
         self.synced_generation.set(self.synced_generation.get().max(Some(generation)));
         Ok(())
     }
 
-    /// Returns the newest known PD timestamp, fetching one if it is below `wanted`. Does not raise `max_ts`.
-    pub(crate) async fn newest_pd_ts(&self, host: &CoreHost, wanted: TimeStamp) -> Result<TimeStamp, String> {
-        match self.newest.get() {
-            Some((newest, _)) if newest >= wanted => Ok(newest),
-            _ => self.fetch(host, STALE_READ_PD_TIMEOUT).await,
-        }
-    }
-
-    /// Records a timestamp that has just come from PD.
-    pub(crate) fn record_pd_ts(&self, ts: TimeStamp) {
-        if self.newest.get().is_none_or(|(newest, _)| newest < ts) {
-            self.newest.set(Some((ts, executor::now())));
-        }
-    }
-
     /// Checks that a client's timestamp is plausible. One far in the future would force all commits above it.
-    pub(crate) async fn validate_ts(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
+    pub(crate) async fn validate_ts(&self, host: &Rc<CoreHost>, ts: TimeStamp) -> Result<(), RegionError> {
         if self.is_known_valid(ts) {
             return Ok(());
         }
-        self.fetch(host, PD_TIMEOUT).await.map_err(busy)?;
-        if self.is_plausible(ts) { Ok(()) } else { Err(RegionError::InvalidMaxTs(ts.0)) }
+        self.clock.confirm(host, ts, PD_TIMEOUT).await.map_err(busy)?;
+        if self.clock.is_plausible(ts) { Ok(()) } else { Err(RegionError::InvalidMaxTs(ts.0)) }
     }
 
     /// Returns whether `ts` needs no check against PD. One that does not raise `max_ts` never does.
     pub(crate) fn is_known_valid(&self, ts: TimeStamp) -> bool {
-        ts.is_max() || ts <= self.max_ts() || self.is_plausible(ts)
+        ts.is_max() || ts <= self.max_ts() || self.clock.is_plausible(ts)
     }
 
     /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up
@@ -215,7 +186,7 @@ impl ConcurrencyManager {
         let started = executor::now();
         while self.max_ts() < ts {
             let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
-            let allocated = self.fetch(host, left).await.map_err(busy)?;
+            let allocated = self.clock.fetch(host, left).await.map_err(busy)?;
             self.update_max_ts(allocated);
             // Usually `ts` was PD's next timestamp, and the sleep is zero.
             let ahead = Duration::from_millis(ts.millis().saturating_sub(allocated.millis()));
@@ -223,40 +194,17 @@ impl ConcurrencyManager {
         }
         Ok(())
     }
-
-    /// Returns whether `ts` is within the allowed drift of PD's clock, as estimated from its last timestamp.
-    pub(crate) fn is_plausible(&self, ts: TimeStamp) -> bool {
-        self.newest.get().is_some_and(|(newest, at)| {
-            let since = executor::now().since(at).as_millis() as u64;
-            ts.millis() <= newest.millis().saturating_add(since).saturating_add(DRIFT_MS_MAX)
-        })
-    }
-
-    /// Returns whether a tenant may use `ts` without a check against PD, which would cost every transaction a round trip.
-    pub(crate) fn is_current(&self, ts: TimeStamp, now: Instant) -> bool {
-        let is_due = |(newest, at): (TimeStamp, Instant)| {
-            let since = now.since(at).min(ESTIMATE_AGE_MAX).as_millis() as u64;
-            ts.millis() <= newest.millis() + since + TENANT_DRIFT_MS_MAX
-        };
-        // An async commit has the timestamp after `max_ts`, and its conflicts pass that on.
-        ts.is_zero() || self.newest.get().is_some_and(is_due) || ts.prev() <= self.max_ts()
-    }
-
-    /// Fetches a timestamp from PD, waiting for at most `wait`.
-    pub(crate) async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
-        let (reply, receiver) = reply();
-        host.control(CoreId(0), CoordinatorMessage::Timestamps { count: 1, reply });
-        let response = executor::timeout(wait, receiver.wait()).await;
-        let response = response.map_err(|_| "PD did not respond in time".to_owned())?;
-        let ts = TimeStamp(
-            response.ok_or_else(|| "the node is shutting down".to_owned())?.map_err(|error| error.to_string())?,
-        );
-        self.record_pd_ts(ts);
-        Ok(ts)
-    }
 }
 
 impl TikvService {
+    /// Makes this core give the leadership of `region` away, unless PD sends a timestamp soon.
+    pub fn require_pd(&self, region: RegionId) {
+        let is_leader = self.host.local(region).is_ok_and(|shard| shard.is_leader(region));
+        if is_leader && self.concurrency.is_synced(&self.host, region) {
+            self.host.invalidate_timestamps(region);
+        }
+    }
+
     /// Syncs `max_ts` after each invalidation, so that a region's first async commit need not wait for PD.
     pub async fn keep_max_ts_synced(self: Rc<Self>) {
         let (concurrency, host) = (&self.concurrency, &self.host);
@@ -288,8 +236,4 @@ pub(super) async fn run_while<T>(is_needed: impl Fn() -> bool, future: impl Futu
             result => return result.ok(),
         }
     }
-}
-
-pub(crate) fn busy(reason: String) -> RegionError {
-    RegionError::ServerIsBusy { reason: format!("timestamps: {reason}"), backoff_ms: 100 }
 }

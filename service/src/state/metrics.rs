@@ -49,6 +49,7 @@ base::metrics! {
         Gauge answer_bytes "Bytes of responses being built or waiting to be sent." = service.response_quota.used();
         Gauge read_ahead_bytes "Bytes of `BatchCommands` commands that were read and wait to start." = service.read_ahead.used();
         Gauge memory_locks "Locks in the concurrency manager." = service.concurrency.len() as u64;
+        Gauge timestamp_waits "Requests that wait for PD to confirm their timestamps." = service.concurrency.clock.waiting() as u64;
         Gauge lock_waits "Requests that wait for a lock." = service.waiters.len() as u64;
         Histogram stage_duration_seconds["stage"] "Time in each stage, of the requests that had it." = service.metrics.stages();
     }

@@ -8,6 +8,7 @@ pub(crate) mod concurrency_manager;
 pub(crate) mod health;
 pub(crate) mod intake;
 pub(crate) mod metrics;
+pub(crate) mod pd_clock;
 pub(crate) mod request_stats;
 pub(crate) mod stale_reads;
 pub(crate) mod tikv_metrics;

@@ -23,6 +23,7 @@ const LOCKS_PER_BATCH: usize = 256;
 
 impl Request {
     pub(crate) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
+        super::check_primary(&message.primary_lock)?;
         self.inject_into_prewrite(&mut message);
         let ignores_max_ts = match self.injected_bug_in(&message.context) {
             Some(InjectedBug::OnePcIgnoresMaxTs) => message.try_one_pc,
@@ -33,6 +34,7 @@ impl Request {
         let calculates_commit_ts = message.use_async_commit || message.try_one_pc;
         let job = Job {
             raises_max_ts_to: command::prewrite_read_ts(&message),
+            stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
             calculates_commit_ts,
             may_commit_txn: calculates_commit_ts,
             ignores_max_ts,
@@ -54,8 +56,11 @@ impl Request {
     }
 
     pub(crate) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
-        let job =
-            Job { may_commit_txn: true, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
+        let job = Job {
+            may_commit_txn: true,
+            stored_ts: TimeStamp(message.commit_version),
+            ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone())
+        };
         let changes_ts = self.has_bug(&job.context, InjectedBug::CommitTsSilentlyRaised);
         self.command(job, move |reader| {
             let outcome = command::commit(reader, &message);
@@ -70,10 +75,8 @@ impl Request {
     }
 
     pub(crate) async fn kv_cleanup(&mut self, message: kv::CleanupRequest) -> Outcome<kv::CleanupResponse> {
-        // Raise `max_ts`, so that no later async commit or 1PC gets the timestamp of the rollback record.
-        let raises_max_ts_to = TimeStamp(message.start_version);
-        let job =
-            Job { raises_max_ts_to, ..Job::allowed_on_full_disk(message.context.clone(), vec![message.key.clone()]) };
+        let job = Job::allowed_on_full_disk(message.context.clone(), vec![message.key.clone()]);
+        let job = Job { is_from_resolver: true, ..job.with_rollback_of(message.start_version) };
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
         self.command(job, move |reader| match command::cleanup(reader, &message) {
             Ok(planned) if ignores_commit && planned.response.commit_version > 0 => Ok(Planned::default()),
@@ -86,9 +89,8 @@ impl Request {
         &mut self,
         message: kv::BatchRollbackRequest,
     ) -> Outcome<kv::BatchRollbackResponse> {
-        // As in `kv_cleanup`.
-        let raises_max_ts_to = TimeStamp(message.start_version);
-        let job = Job { raises_max_ts_to, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
+        let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone())
+            .with_rollback_of(message.start_version);
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
         self.command(job, move |reader| match command::batch_rollback(reader, &message) {
             Err(TxnError::Committed { .. }) if ignores_commit => Ok(Planned::default()),
@@ -101,7 +103,10 @@ impl Request {
         &mut self,
         message: kv::TxnHeartBeatRequest,
     ) -> Outcome<kv::TxnHeartBeatResponse> {
-        let job = Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_lock.clone()]);
+        let job = Job {
+            stored_ts: TimeStamp(message.min_commit_ts),
+            ..Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_lock.clone()])
+        };
         self.command(job, move |reader| command::heart_beat(reader, &message)).await
     }
 
@@ -114,6 +119,8 @@ impl Request {
         let raises_max_ts_to = command::check_txn_status_read_ts(&message);
         let job = Job {
             raises_max_ts_to,
+            is_from_resolver: true,
+            stored_ts: TimeStamp(message.lock_ts),
             ..Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_key.clone()])
         };
         self.command(job, move |reader| {
@@ -131,8 +138,8 @@ impl Request {
         &mut self,
         message: kv::CheckSecondaryLocksRequest,
     ) -> Outcome<kv::CheckSecondaryLocksResponse> {
-        let raises_max_ts_to = TimeStamp(message.start_version);
-        let job = Job { raises_max_ts_to, ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()) };
+        let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
+        let job = Job { is_from_resolver: true, ..job.with_rollback_of(message.start_version) };
         let skips_rollback = self.has_bug(&job.context, InjectedBug::MissingSecondaryNotRolledBack);
         self.command(job, move |reader| {
             let mut planned = command::check_secondary_locks(reader, &message)?;
@@ -148,6 +155,7 @@ impl Request {
         &mut self,
         mut message: kv::ResolveLockRequest,
     ) -> Outcome<kv::ResolveLockResponse> {
+        // The timestamps are not checked, so that a transaction that is stored with a future one can still be finished.
         self.inject_into_resolve_lock(&mut message);
         if !message.keys.is_empty() {
             let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());

@@ -62,6 +62,7 @@ impl Request {
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let work = Flashback::prepare(&message)?;
         let source = Source::of(&work, message.version);
+        self.check_stored_ts(start_ts).await?;
         // Spare the region from being closed in vain. This read fails if it is closed already.
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
             source.check(&read)?;
@@ -82,6 +83,7 @@ impl Request {
         // Later async commits and 1PCs must get a commit timestamp above the flashback's.
         let (service, commit_ts) = (self.service.clone(), TimeStamp(message.commit_ts));
         service.concurrency.validate_ts(&service.host, commit_ts).await?;
+        self.check_stored_ts(commit_ts.max(start_ts)).await?;
         service.concurrency.update_max_ts(commit_ts);
         self.run_flashback(&context, start_ts, &source, work).await?;
         shard::admin::finish_flashback(&*self.shard(&context)?, &context, start_ts).await?;

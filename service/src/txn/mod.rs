@@ -28,6 +28,7 @@ mod resolved_ts;
 mod response;
 mod scheduler;
 mod stale_read;
+mod timestamps;
 
 pub(super) use get_group::TxnGetGroup;
 pub(super) use replica_read::request_read_index;
@@ -183,6 +184,17 @@ fn encode_all<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
 fn ranges_of(keys: &[Bytes]) -> Vec<kv::KeyRange> {
     let range = |key: &Bytes| kv::KeyRange { start_key: key.clone(), end_key: [&key[..], &[0]].concat().into() };
     replica_read::ranges_to_check(keys.iter().map(range))
+}
+
+/// Checks that some node could accept a primary key. Each lock of the transaction stores a copy of it.
+fn check_primary(user_key: &[u8]) -> Outcome<()> {
+    let (size, limit) = (user_key.len(), shard::KeyLimit::BYTES_MAX);
+    if size > limit {
+        return Err(CommandError::Request(format!(
+            "max key size exceeded by the primary, size: {size}, limit: {limit}"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns whether any node could accept a change's key. A rollback record on a longer key would protect nothing.

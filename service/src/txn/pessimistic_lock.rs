@@ -40,6 +40,7 @@ impl Request {
         message: &Arc<PoolDrop<kv::PessimisticLockRequest>>,
         allows_conflict: bool,
     ) -> Outcome<kv::PessimisticLockResponse> {
+        super::check_primary(&message.primary_lock)?;
         let context = message.context.clone().unwrap_or_default();
         let start_ts = TimeStamp(message.start_version);
         // Without the shard, the request fails before it can wait.
@@ -50,6 +51,7 @@ impl Request {
             let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
             let job = Job {
                 raises_max_ts_to: command::pessimistic_lock_read_ts(message),
+                stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
                 wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
                 // A pipelined lock may be lost. A prewrite can make up for a lost exclusive lock, but not for a shared
                 // one.

@@ -16,10 +16,12 @@ use shard::TxnMessage;
 
 impl Request {
     pub(crate) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
+        super::check_primary(&message.primary_key)?;
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let raises_max_ts_to = command::flush_read_ts(&message);
         let job = Job {
             raises_max_ts_to,
+            stored_ts: TimeStamp(message.start_ts.max(message.min_commit_ts)),
             ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
                 .with_locking_txn(message.start_ts)
         };

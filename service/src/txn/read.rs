@@ -179,6 +179,7 @@ impl Request {
     pub(crate) async fn kv_scan_lock(&mut self, message: kv::ScanLockRequest) -> Outcome<kv::ScanLockResponse> {
         let context = message.context.unwrap_or_default();
         let max = TimeStamp(message.max_version);
+        self.check_resolver_ts(&context, max).await?;
         // The API version is not checked, because GC scans all locks.
         let context = kv::Context { replica_read: false, stale_read: false, ..context };
         let read = self.snapshot_at(&context, &ReadOptions::from_context(&context, max.0), Vec::new).await?;

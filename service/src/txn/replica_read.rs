@@ -28,6 +28,8 @@ use shard::{InjectedBug, RegionError, RegionRead, Shard};
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// A read of more ranges has the leader check its whole region. It may then wait for a write to a key that it does not read.
 const RANGES_MAX: usize = 8192;
+/// The same for the bytes of the ranges, which share a connection with the heartbeats of all regions.
+const RANGES_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the ranges in which the leader must look for memory locks.
 pub(super) fn ranges_to_check(ranges: impl ExactSizeIterator<Item = kv::KeyRange>) -> Vec<kv::KeyRange> {
@@ -99,6 +101,8 @@ pub(crate) async fn request_read_index(
     ts: TimeStamp,
     ranges: Vec<kv::KeyRange>,
 ) -> Outcome<u64> {
+    let bytes: usize = ranges.iter().map(|range| range.start_key.len() + range.end_key.len()).sum();
+    let ranges = if bytes > RANGES_BYTES_MAX { vec![kv::KeyRange::default()] } else { ranges };
     // Under `RCCheckTS` even later locks conflict, so a check of the whole region might never pass.
     if context.isolation_level() == kv::IsolationLevel::RcCheckTs && ranges == [kv::KeyRange::default()] {
         return Err(RegionError::NotLeader { region: context.region_id.into(), leader: Some(leader) }.into());

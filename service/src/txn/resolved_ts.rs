@@ -41,7 +41,7 @@ impl TikvService {
     ///
     /// Each led region that is awake costs a lease check and a scan of its locks.
     pub async fn resolve(self: &Rc<Self>, fresh: TimeStamp) -> ResolvedTimestamps {
-        self.concurrency.record_pd_ts(fresh);
+        self.concurrency.clock.record(fresh);
         for shard in self.host.shards() {
             let Leaders { awake, hibernating } = shard::read::leaders(&shard).await;
             let mut others = self.resolve_hibernating(&shard, &hibernating, fresh).await;
@@ -61,7 +61,7 @@ impl TikvService {
 
     /// Like [`resolve`](Self::resolve), but skips the regions that hibernate.
     pub async fn resolve_awake(self: &Rc<Self>, fresh: TimeStamp) {
-        self.concurrency.record_pd_ts(fresh);
+        self.concurrency.clock.record(fresh);
         for shard in self.host.shards() {
             self.resolve_if_awake(&shard, &shard::read::awake_leaders(&shard), fresh).await;
         }

@@ -32,6 +32,10 @@ pub(super) struct Job {
     pub(super) keys: Vec<Bytes>,
     /// The timestamp that the command raises `max_ts` to.
     pub(super) raises_max_ts_to: TimeStamp,
+    /// Whether the command inspects another transaction, for which only TiDB may be ahead of PD.
+    pub(super) is_from_resolver: bool,
+    /// The highest timestamp of the request that the command may store.
+    pub(super) stored_ts: TimeStamp,
     /// The transaction for which the command checks conflicts and takes locks. Lock resolution has none.
     pub(super) locking_txn: Option<TimeStamp>,
     /// Whether the store calculates the commit timestamp (async commit or 1PC).
@@ -78,6 +82,12 @@ impl Job {
     /// Marks the job as taking locks for the transaction `start_ts`.
     pub(super) fn with_locking_txn(self, start_ts: u64) -> Job {
         Job { locking_txn: Some(TimeStamp(start_ts)), ..self }
+    }
+
+    /// Marks the job as one that may write a rollback record of the transaction `start_ts`. It raises `max_ts`, so that
+    /// no later async commit or 1PC gets the timestamp of that record.
+    pub(super) fn with_rollback_of(self, start_ts: u64) -> Job {
+        Job { raises_max_ts_to: TimeStamp(start_ts), stored_ts: TimeStamp(start_ts), ..self }
     }
 
     /// Creates a job that stores no new value, and is therefore allowed on a full disk.
@@ -141,6 +151,8 @@ impl Request {
             context,
             keys,
             raises_max_ts_to,
+            is_from_resolver,
+            stored_ts,
             locking_txn,
             calculates_commit_ts,
             may_commit_txn,
@@ -151,7 +163,11 @@ impl Request {
         let (service, count, is_large) = (self.service.clone(), keys.len(), self.are_many(keys.len()));
         let work = Arc::new(PoolDrop::new(is_large, work));
         let (concurrency, host) = (&service.concurrency, &service.host);
+        if is_from_resolver {
+            self.check_resolver_ts(&context, raises_max_ts_to).await?;
+        }
         concurrency.validate_ts(host, raises_max_ts_to).await?;
+        self.check_stored_ts(stored_ts).await?;
         let bug = self.injected_bug(&context);
         let encode = move || {
             let encoded = encode_all(&keys);

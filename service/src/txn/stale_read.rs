@@ -24,7 +24,7 @@ use proto::kvrpcpb::{self as kv, Context};
 use super::replica_read::request_read_index;
 use crate::TikvService;
 use crate::request::Request;
-use crate::state::concurrency_manager::PD_TIMEOUT;
+use crate::state::pd_clock::{PD_TIMEOUT, SHORT_PD_TIMEOUT};
 use crate::types::response::{CommandError, Outcome};
 use shard::read::{read_applied, remote_leader, safe_ts};
 use shard::{InjectedBug, RegionError, RegionRead, Shard};
@@ -60,7 +60,9 @@ impl Request {
         }
         let is_leader = remote_leader(&shard, context)?.is_none();
         let raises_nothing = is_leader && ts <= concurrency.max_ts();
-        if raises_nothing || concurrency.newest_pd_ts(host, ts).await.is_ok_and(|allocated| ts <= allocated) {
+        if raises_nothing
+            || concurrency.clock.confirm(host, ts, SHORT_PD_TIMEOUT).await.is_ok_and(|allocated| ts <= allocated)
+        {
             return Ok(());
         }
         let peer = context.peer.map_or(0, |peer| peer.id).into();
@@ -123,10 +125,10 @@ impl TikvService {
     /// sends it. If PD is unreachable, accepts those within the allowed drift of PD's clock.
     async fn adopt_resolved_ts(self: Rc<Self>, states: Vec<LeaderReadState>) {
         let highest = states.iter().map(|state| state.ts).max().unwrap_or_default();
-        let allocated = self.concurrency.newest_pd_ts(&self.host, highest).await;
+        let allocated = self.concurrency.clock.confirm(&self.host, highest, SHORT_PD_TIMEOUT).await;
         for LeaderReadState { shard, region, version, applied_index, ts } in states {
             let is_valid =
-                allocated.as_ref().map_or_else(|_| self.concurrency.is_plausible(ts), |newest| ts <= *newest);
+                allocated.as_ref().map_or_else(|_| self.concurrency.clock.is_plausible(ts), |newest| ts <= *newest);
             if is_valid && !shard::read::try_set_resolved_ts(&shard, region, version, applied_index, ts) {
                 executor::spawn_local(Class::Background, async move {
                     // After a failure the next round brings a newer one.
@@ -163,7 +165,7 @@ async fn advance_all(service: &Rc<TikvService>) -> bool {
     if regions.is_empty() {
         return false;
     }
-    let Ok(ts) = service.concurrency.fetch(&service.host, PD_TIMEOUT).await else { return true };
+    let Ok(ts) = service.concurrency.clock.fetch(&service.host, PD_TIMEOUT).await else { return true };
     for region in regions {
         let Ok(shard) = service.host.local(region) else { continue };
         executor::spawn_local(Class::Background, async move {

@@ -199,6 +199,8 @@ pub enum TxnMessage {
     ResolveAwake { fresh: TimeStamp, reply: Reply<()> },
     /// Handles CheckLeader, and replies with the regions whose local peer follows the given leader.
     CheckLeaders { leaders: Arc<[kvrpcpb::LeaderInfo]>, reply: Reply<Vec<u64>> },
+    /// A request for the region has failed because PD sent no timestamp.
+    NeedsPd(RegionId),
     /// Transaction statuses that clients have broadcast.
     TxnStatus(Arc<Vec<kvrpcpb::TxnStatus>>),
 }

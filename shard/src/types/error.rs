@@ -92,8 +92,8 @@ pub enum RegionError {
     /// An async commit or 1PC needs `max_ts`, which has not been synced with PD since the local peer started serving.
     #[error("max timestamp of region {0} is not synced")]
     MaxTimestampNotSynced(RegionId),
-    /// A client's timestamp is far ahead of PD's. Clients match on the message.
-    #[error("invalid max_ts update: {0}")]
+    /// A client's timestamp is too far ahead of PD's. Clients match on the message.
+    #[error("invalid max_ts update: {0} is ahead of PD; take timestamps from PD, not from a clock")]
     InvalidMaxTs(u64),
     /// The shard is closing, after a failure or during shutdown.
     #[error("TiKV is Closing")]

@@ -165,6 +165,8 @@ pub enum InjectedBug {
     UndecidedWriteRetried,
     /// A stale read ahead of PD raises `max_ts`.
     StaleReadRaisesMaxTs,
+    /// A lock scan or a status check ahead of PD raises `max_ts`, whichever client sends it.
+    ResolverMayDrift,
     /// PD's leader keeps its leadership while its disk is stalled.
     PdLeadsWithStalledDisk,
     /// An election in one region invalidates `max_ts` for all regions of the core.

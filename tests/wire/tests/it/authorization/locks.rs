@@ -369,8 +369,36 @@ fn a_tenant_cannot_read_in_the_future() {
         let now = store.site.timestamp().await;
         assert!(store.get_at("ann", "a", now).await.not_found);
         assert!(store.get_at("ann", "a", u64::MAX).await.not_found);
+        for ahead_ms in [0, 70, 70, 70, 300] {
+            let soon = store.site.timestamp().await + TimeStamp::from_millis(ahead_ms).0 + 1000;
+            assert!(store.get_at("reader", "a", soon).await.not_found);
+            assert!(store.site.timestamp().await > soon, "the read was served before PD reached its timestamp");
+        }
         let future = TimeStamp::from_millis(TimeStamp(now).millis() + 50_000).0;
         assert!(is_refusal(&store.get_at("ann", "a", future).await));
         assert!(store.get_at("root", "a", future).await.not_found, "the node itself accepts a minute of drift");
+        assert!(is_refusal(&store.get_at("ann", "a", future).await), "the drift of others proves nothing");
+    });
+}
+
+#[test]
+fn a_tenant_cannot_commit_in_the_future() {
+    run(async || {
+        let store = Store::start();
+        let start_version = store.prewrite(&["a1"], LONG_TTL, false).await;
+        let commit = async |commit_version| {
+            let (context, keys) = (store.context.clone(), bytes_of(&["a1"]));
+            let request = kv::CommitRequest { context, keys, start_version, commit_version, ..Default::default() };
+            store.client("ann").kv_commit(cx(), &request).await.expect("a response")
+        };
+        for future in [start_version * 2, u64::MAX] {
+            assert!(is_refusal(&commit(future).await));
+            assert!(is_refusal(&store.resolve("ann", start_version, future, &["a1"]).await));
+        }
+        let early = commit(start_version + TimeStamp::from_millis(50_000).0).await;
+        assert!(early.region_error.is_some_and(|error| error.server_is_busy.is_some()));
+        assert_eq!(store.states(["a1"]).await, ["locked"]);
+        commit(store.site.timestamp().await + 1).await;
+        assert_eq!(store.states(["a1"]).await, ["committed"]);
     });
 }
