@@ -48,6 +48,8 @@ features! {
     Coprocessor 50,
     /// Shared locks.
     SharedLocks 50,
+    /// A client sends future timestamps and long split keys.
+    CarelessClient 30,
     /// Placement rules that pin leaders, and change.
     Rules 35,
     /// Every region has a learner.
@@ -108,6 +110,7 @@ impl Feature {
     fn applies(self, others: Features) -> bool {
         use Feature::{ApiV2, Raw, Tables};
         match self {
+            Feature::CarelessClient => others.has(Feature::Transactions) || others.has(Tables),
             Feature::Ttl => others.has(Raw),
             Feature::Keyspaces => others.has(ApiV2) && others.has(Tables),
             Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup => others.has(ApiV2) || !others.has(Raw),

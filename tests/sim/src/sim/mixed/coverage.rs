@@ -50,6 +50,7 @@ pub const RARE_STATES: &[&str] = &[
     "shard removed",
     "size estimated from a sample",
     "snapshot during a GC sweep",
+    "split at a long key",
     "split or merge during a GC sweep",
     "start on a full disk",
     "start with the engine ahead of the log",

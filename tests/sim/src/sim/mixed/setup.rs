@@ -12,7 +12,7 @@ use crate::sim::backup_client::{StorageFaults, reset_storage};
 use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::hot_keys::{self, ClientMode};
 use crate::sim::pd_group::PD_ENDPOINTS;
-use crate::sim::txn::TABLES;
+use crate::sim::txn::{TABLES, careless};
 use crate::sim::workload::{History, Worker};
 use crate::sim::{Cluster, Feature, change_feeds, log_backup, operators};
 
@@ -95,6 +95,9 @@ impl Cluster {
             let tenant =
                 |is_careless| super::careless_gc::run(is_careless, prng.fork(), history(), stop()).boxed_local();
             tasks.extend([false, true].map(tenant));
+        }
+        if plan.has(Feature::CarelessClient) {
+            tasks.push(careless::run(prng.fork(), history(), stop()).boxed_local());
         }
         if plan.has(Feature::Operators) {
             let pause = Duration::from_millis(prng.range(300, 2000));

@@ -64,5 +64,21 @@ impl Cluster {
         assert!(matches!(result, Some(Ok(_))), "seed {}: a leader without PD blocked a commit: {result:?}", self.seed);
         self.wait_ms(1000, 2000);
         assert_eq!(self.leader_node(&kept), Some(index), "seed {}: a leader that needs no PD has moved", self.seed);
+        self.scan_locks_without_pd(client, index);
+    }
+
+    /// Node `index` leads the key `kept` and cannot reach PD. It serves lock scans by its estimate of PD's clock. One
+    /// beyond the estimate is not served, and makes the leader move to a node that can check it.
+    fn scan_locks_without_pd(&mut self, client: &Rc<TxnClient>, index: usize) {
+        for ahead in [0, AHEAD] {
+            let client = client.clone();
+            let is_served = self.must_succeed(async move {
+                let scan = kv::ScanLockRequest { max_version: client.timestamp().await? + ahead, ..Default::default() };
+                Ok(client.probe(&"kept".into(), &scan, None).await.is_ok())
+            });
+            self.wait_ms(3000, 4000);
+            let has_stayed = self.leader_node(&encode(b"kept")) == Some(index);
+            assert_eq!([is_served, has_stayed], [ahead == 0; 2], "seed {}: a lock scan without PD", self.seed);
+        }
     }
 }

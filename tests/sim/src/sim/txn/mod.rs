@@ -6,6 +6,7 @@
 //!            requests, lock_resolver     RPCs with duplicates; other transactions' locks
 //!  gc, delete_range                      safe point advances and range deletes during the run
 //!  table                                 one owner's range under imports, flashbacks, restores and drops
+//!  careless                              future timestamps and long split keys
 //!  scenarios, max_ts                     scripted scenarios for injected bugs
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
 //! ```
@@ -13,6 +14,7 @@
 //! The coordinator is the client that runs a transaction. It may never learn the outcome. At the end of a run every
 //! transaction is resolved at its primary, so each read has exactly one correct result.
 
+pub(super) mod careless;
 mod checks;
 mod commit;
 mod coordinator;
