@@ -90,7 +90,8 @@ fn unchecked_fields(roles: &[&str], ts: u64) -> BTreeSet<String> {
     let (mut all, mut unchecked) = (Messages::new(), BTreeSet::new());
     files.iter().for_each(|file| index(&format!(".{}", file.package()), &file.message_type, &mut all));
     for (file, service) in files.iter().flat_map(|file| file.service.iter().map(move |service| (file, service))) {
-        for method in &service.method {
+        // This method is not served, and shares its request with one that is.
+        for method in service.method.iter().filter(|method| method.name() != "CoprocessorStream") {
             let rule = table::method(&format!("{}.{}", file.package(), service.name()), method.name());
             for (name, request) in requests_with(&all, &[method.input_type()], ts) {
                 match rule {
