@@ -122,7 +122,7 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::FeedIgnoresLocks | InjectedBug::FeedIgnoresMemoryLocks | InjectedBug::ResolvedTsOvertakesRows => {
             &[Transactions, Tables, ChangeFeeds]
         }
-        InjectedBug::ResolverMayDrift => &[Transactions, Tables, CarelessClient],
+        InjectedBug::ResolverMayDrift => &[Transactions, CarelessClient],
         InjectedBug::FeedIgnoresRawWrites => &[ApiV2, Raw, ChangeFeeds],
         InjectedBug::FeedIgnoresFlashback => &[Tables, Flashback, ChangeFeeds],
         InjectedBug::LogCheckpointAfterBuffer
