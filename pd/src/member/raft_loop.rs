@@ -81,7 +81,7 @@ impl Member {
                     return Err(PdError::Removed);
                 }
                 if self.stopping.get() && self.is_drained() {
-                    return Ok(self.journal.seal().await?);
+                    return Ok(self.journal.close().await?);
                 }
             }
             if let Some(outcome) = self.wait(&mut writing, &timers).await {

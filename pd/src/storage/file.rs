@@ -9,6 +9,9 @@
 //!
 //! Each record is synced before the next is written, so only the last record of a file can be torn. An unreadable
 //! record followed by a readable one was acknowledged, and is reported as corruption.
+//!
+//! A lost file leaves a gap in the sequence numbers, unless it is the first or the last. The image names the first. The
+//! file `mark` has a sequence number of the last, unless a checkpoint is about to make that the first.
 
 use super::JournalError;
 use super::block::{self, BLOCK, Header, Record};
@@ -23,6 +26,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 const IMAGE: &str = "image";
+const MARK: &str = "mark";
+const MARK_VERSION: &str = "1 ";
 const PREFIX: &str = "journal-";
 /// The largest sequence or file number accepted. No journal gets this far, and adding to it cannot overflow.
 const COUNTER_MAX: u64 = u64::MAX / 2;
@@ -124,11 +129,21 @@ impl FileJournal {
             return Err(JournalError::Unsupported { path, reason: "the number in its name is out of range" });
         }
         numbers.retain(|number| *number >= first);
+        if recovered.image.is_some() && numbers.first() != Some(&first) {
+            return Err(JournalError::Missing { path: dir.join(name_of(first)) });
+        }
         for number in &numbers {
             let path = dir.join(name_of(*number));
             // Read as a plain file, not as a `LogFile`: an interrupted creation may have left it with any length.
             let bytes = executor::fs::read(&path).await.map_err(io("read", &path))?;
             let scanned = scan(&path, *number, &bytes, sequence, encryption)?;
+            // The first record of a file is durable before an image names it, and an image before any payload.
+            if recovered.image.is_some() && *number == first && (bytes.is_empty() || scanned.torn == Some(0)) {
+                return Err(JournalError::Missing { path });
+            }
+            if recovered.image.is_none() && !scanned.records.is_empty() {
+                return Err(JournalError::Missing { path: image_path });
+            }
             sequence = scanned.sequence;
             // Files of both versions coexist if an upgrade was interrupted. Only those of version 1 have payloads then.
             recovered.is_first_version |= scanned.is_first_version && !scanned.records.is_empty();
@@ -136,6 +151,13 @@ impl FileJournal {
             if let Some(offset) = scanned.torn.filter(|offset| *offset > 0) {
                 recovered.torn_tail = Some((path, offset));
             }
+        }
+        let mark = if names.iter().any(|name| name == MARK) { read_mark(&dir.join(MARK)).await? } else { 0 };
+        if mark > 0 && recovered.image.is_none() {
+            return Err(JournalError::Missing { path: image_path });
+        }
+        if sequence < mark {
+            return Err(JournalError::Outdated { dir: dir.to_owned(), last: sequence, mark });
         }
         encryption.activate(dir).await?;
         let keys = Rc::<JournalKeys>::default();
@@ -173,6 +195,9 @@ impl FileJournal {
             }
             if !inner.has_space(record.len()) {
                 inner.start_file().await?;
+                if image.is_none() {
+                    inner.save_mark().await;
+                }
             }
             inner.write(&record).await?;
             inner.sealed.set(false);
@@ -218,6 +243,18 @@ impl FileJournal {
     /// Waits until no checkpoint is being written.
     pub async fn wait_for_checkpoint(&self) {
         self.inner.wait_for_checkpoint().await;
+    }
+
+    /// Seals the journal of a member that stops, and records where it ends.
+    ///
+    /// # Errors
+    /// As for [`FileJournal::seal`].
+    pub async fn close(&self) -> Result<(), JournalError> {
+        self.seal().await?;
+        if self.inner.last_image.get() != (0, 0) {
+            self.inner.save_mark().await;
+        }
+        Ok(())
     }
 
     /// Appends a seal, which marks all earlier records as acknowledged. Call it when the journal goes idle.
@@ -315,6 +352,14 @@ impl Inner {
         Ok(())
     }
 
+    /// Records the newest sequence number. After a failure, the earlier mark stays true.
+    async fn save_mark(&self) {
+        let text = format!("{MARK_VERSION}{}\n", self.sequence.get());
+        if let Err(error) = executor::fs::write_atomic(self.dir.join(MARK), text.as_bytes()).await {
+            tracing::warn!(%error, "failed to record the end of the journal");
+        }
+    }
+
     /// Stores an image of the records up to `sequence`, and deletes the files before `number`.
     async fn write_image(&self, sequence: u64, number: u64, image: Image) -> Result<(), JournalError> {
         let image_path = self.dir.join(IMAGE);
@@ -337,6 +382,16 @@ impl Inner {
         self.keys.release_before(number);
         Ok(())
     }
+}
+
+/// Returns the sequence number that the journal is known to have reached.
+async fn read_mark(path: &Path) -> Result<u64, JournalError> {
+    let bytes = executor::fs::read(path).await.map_err(io("read", path))?;
+    let mark = str::from_utf8(&bytes).ok().and_then(|text| text.strip_prefix(MARK_VERSION)?.trim_end().parse().ok());
+    Ok(mark.unwrap_or_else(|| {
+        tracing::warn!(path = %path.display(), "ignoring an unreadable mark");
+        0
+    }))
 }
 
 /// Returns a function that adds the failed action and its path to an I/O error.
@@ -531,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_image_is_rewritten_only_after_as_many_bytes_of_records() {
+    fn a_large_image_is_rewritten_only_after_as_many_bytes_of_records_and_needs_all_of_them() {
         let sim = Sim::new(0, SimConfig::default());
         let node = sim.add_node("pd", [10, 0, 0, 1].into());
         sim.start(node, 1, |_| Box::pin(std::future::pending()));
@@ -556,6 +611,15 @@ mod tests {
             let (_, recovered) = open().await.expect("intact");
             assert_eq!((checkpoints, recovered.image.expect("an image")[0]), (vec![36, 71], 71));
             assert_eq!(recovered.records.concat(), Vec::from_iter(72..=100));
+
+            assert_eq!(executor::fs::read("/pd/mark").await.expect("a mark"), b"1 113\n");
+            for name in executor::fs::read_dir("/pd").await.expect("listed").iter().filter(|name| *name != MARK) {
+                let path = Path::new("/pd").join(name);
+                let bytes = executor::fs::read(&path).await.expect("read");
+                executor::fs::remove_file(&path).await.expect("removed");
+                assert!(open().await.is_err(), "the journal opens without {name}");
+                executor::fs::write_atomic(&path, &bytes).await.expect("restored");
+            }
         };
         sim.block_on(node, run, Duration::from_secs(60)).expect("finishes");
     }

@@ -213,8 +213,10 @@ fn v1_data_directory_cannot_be_a_member_of_three() {
         config.data_dir = path.join("old");
         config.listen = "127.0.0.1:0".parse().expect("an address");
         executor::fs::create_dir_all(&config.data_dir).await.expect("a directory");
-        let bytes = executor::fs::read(&from.join("image")).await.expect("the fixture exists");
-        executor::fs::write_atomic(&config.data_dir.join("image"), &bytes).await.expect("copied");
+        for name in ["image", "journal-0000000000000001"] {
+            let bytes = executor::fs::read(&from.join(name)).await.expect("the fixture exists");
+            executor::fs::write_atomic(&config.data_dir.join(name), &bytes).await.expect("copied");
+        }
         let error = PdServer::start(config).await.expect_err("it belongs to a group of one").to_string();
         assert!(error.contains("belongs to a group of"), "{error}");
     });
