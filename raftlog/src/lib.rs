@@ -31,6 +31,8 @@ mod runs;
 mod write;
 
 use std::cell::{Cell, RefCell};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use base::{Instant, PeerId, RegionId, ShardId};
@@ -84,6 +86,9 @@ pub struct LogConfig {
     pub index_runs_max: u64,
     /// The node's data keys, which must be loaded before the log is opened.
     pub encryption: Encryption,
+    /// The sequence number of a block that is known to be durable. The log does not open without that block, and raises
+    /// the number as it writes. A caller that saves it outside the log's directory thus detects lost and outdated files.
+    pub mark: Option<Arc<AtomicU64>>,
     /// Injected bug for tests: skips all syncs.
     pub injected_no_sync: bool,
     /// Injected bug for tests: a purge does not rewrite hard states.

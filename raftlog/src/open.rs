@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
@@ -107,14 +108,17 @@ pub enum OpenError {
          start the release that wrote it, or replace this store"
     )]
     Malformed { segment: u64, unit: u32 },
+    /// The log lacks the block of [`LogConfig::mark`].
+    #[error("it ends at block {last}, but had reached block {mark}, so a file is missing, damaged or an older copy")]
+    Outdated { last: u64, mark: u64 },
     /// The new incarnation could not be written.
     #[error(transparent)]
     Log(#[from] LogError),
 }
 
 impl RaftLog<LogFiles> {
-    /// Opens the log of `shard` in `dir`, and creates the directory if it is missing. Lost records are not an error:
-    /// [`Recovered`] reports them.
+    /// Opens the log of `shard` in `dir`, and creates the directory if it is missing. Lost records are not an error,
+    /// unless the log ends before [`LogConfig::mark`]: [`Recovered`] reports them.
     pub async fn open(
         dir: &Path,
         shard: ShardId,
@@ -143,6 +147,11 @@ impl<D: Disk> RaftLog<D> {
             return Err(OpenError::Malformed { segment: header.segment, unit: header.unit });
         }
         let linked = recover::link(&scanned.blocks);
+        let last = linked.salvage.last().or(linked.chain.last()).map_or(0, |block| block.header.sequence);
+        let mark = config.mark.as_ref().map_or(0, |mark| mark.load(Ordering::Relaxed));
+        if last < mark {
+            return Err(OpenError::Outdated { last, mark });
+        }
         let mut replay = Replay::new(engine);
         for block in linked.chain.iter().chain(&linked.salvage) {
             scanned.replay(shard, block, &config.encryption, &mut replay).await?;

@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 
 use base::{Instant, PeerId, RegionId};
@@ -450,6 +451,10 @@ impl<D: Disk> RaftLog<D> {
         state.durable_segment = last.map_or(state.durable_segment, |block| block.at.segment);
         state.durable = sequence;
         state.sealed = empty;
+        // The loss of a seal is harmless.
+        if let Some(mark) = self.config.mark.as_ref().filter(|_| !empty || flags == Some(Flags::OPEN)) {
+            mark.store(sequence, Ordering::Relaxed);
+        }
         state.last_write = self.disk.now();
         Ok(CommitStats { sequence, bytes, writes })
     }

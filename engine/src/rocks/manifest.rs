@@ -17,6 +17,18 @@ const HEADER_BYTES: usize = 7;
 const TAG_DELETED_FILE: u64 = 6;
 const TAG_COLUMN_FAMILY: u64 = 200;
 
+/// Returns the number of the current manifest in `dir`, or 0 if it names none. Each open starts a higher one.
+///
+/// # Errors
+/// The file `CURRENT` exists, but cannot be read.
+pub fn manifest_number(dir: &Path) -> io::Result<u64> {
+    let current = match fs::read_to_string(dir.join("CURRENT")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        current => current?,
+    };
+    Ok(current.trim_end().strip_prefix("MANIFEST-").and_then(|number| number.parse().ok()).unwrap_or(0))
+}
+
 /// Durably removes each `(cf, level, number)` from the database in `dir`, which must no longer write its manifest.
 pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)], encryption: &Encryption) -> io::Result<()> {
     let current = fs::read_to_string(dir.join("CURRENT"))?;

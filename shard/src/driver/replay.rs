@@ -128,6 +128,11 @@ pub(crate) async fn load_shard<'a>(
     let (log, recovered) =
         RaftLog::open(log_dir, id, log_config, &state).await.map_err(|error| open_failed(id, &error))?;
     let Recovered { peers: mut logged, lifecycle, last_event: last_logged, corruption, .. } = recovered;
+    let last_starts = last_log_starts(&lifecycle);
+    if let Some(region) = find_outdated(&state, &logged, &last_starts) {
+        let why = format!("its engine is an older copy: it lacks entries of region {region} that the log has dropped");
+        return Err(OpenError::Inconsistent { shard: id, why });
+    }
     if ahead_of.is_some() && corruption.is_none() {
         skip_unlogged(&log, &metas).map_err(|error| open_failed(id, &error))?;
     }
@@ -146,7 +151,7 @@ pub(crate) async fn load_shard<'a>(
         peers: BTreeMap::new(),
         tombstones,
         logged,
-        last_starts: last_log_starts(&lifecycle),
+        last_starts,
         last_event,
         replayed: 0,
         batch: engine.batch(),
@@ -163,6 +168,18 @@ pub(crate) async fn load_shard<'a>(
         replay.peers.insert(recovering.meta.region_id(), recovering);
     }
     Ok(Loaded { log, replay, lifecycle, last_logged, corruption, ahead_of })
+}
+
+/// Returns a region that neither the engine nor the log can restore. The log drops only what the engine has flushed.
+fn find_outdated(
+    engine: &EngineState,
+    logged: &BTreeMap<RegionId, RecoveredPeer>,
+    last_starts: &BTreeMap<RegionId, u64>,
+) -> Option<RegionId> {
+    logged.iter().find_map(|(region, log)| {
+        let applied = engine.peers.get(region).filter(|(peer, _)| *peer == log.peer).map_or(0, |(_, index)| *index);
+        (applied < log.truncated.index && !log.is_corrupt && !last_starts.contains_key(region)).then_some(*region)
+    })
 }
 
 /// Returns the last event that restarts each region's log.
