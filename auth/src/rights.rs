@@ -55,6 +55,7 @@ impl Rights {
             }
         }
         if roles.has_any(Roles::MONITOR) {
+            etcd_read.push(of_key("/basalt/upgrade"));
             etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
         }
         if roles.has_any(Roles::GC) {

@@ -19,6 +19,7 @@ mod rpc;
 pub mod tikv_stores;
 mod tools;
 mod tso;
+mod upgrade;
 mod watermarks;
 
 pub use clearance::{Clearance, GcPoints, Obstacle};
@@ -32,3 +33,4 @@ pub use members::PdOptions;
 pub use notices::Notice;
 pub use proto::Watermarks;
 pub use rpc::StoreStart;
+pub use upgrade::UpgradeDecision;

@@ -27,6 +27,7 @@ function coreTile(core, index) {
 function nodeCard(store, state) {
   const level = storeFinding(store, state)?.level ?? "healthy";
   const space = store.capacity ? ` · ${size(store.available)} of ${size(store.capacity)} free` : "";
+  const back = store.can_go_back_to ? `can go back to ${store.can_go_back_to}` : "cannot go back";
   const cores = store.cores.length ? store.cores.map(coreTile) : [element("span", "muted", "No recent load report")];
   return element(
     "article",
@@ -38,6 +39,7 @@ function nodeCard(store, state) {
       element("span", "status", store.status),
     ),
     element("div", "muted", `${counted(store.regions, "region")} · ${counted(store.leaders, "leader")}${space}`),
+    element("div", "muted", store.release ? `Release ${store.release} · ${back}` : ""),
     element("div", "chips", ...store.labels.map(([key, value]) => element("span", "label", `${key}=${value}`))),
     element("div", "cores", ...cores),
   );

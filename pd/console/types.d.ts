@@ -15,6 +15,8 @@ interface Core {
 interface Store {
   id: number;
   address: string;
+  release?: string;
+  can_go_back_to?: string | null;
   labels: [string, string][];
   status: "Up" | "Disconnected" | "Down" | "Offline";
   silent_s: number;

@@ -11,11 +11,13 @@
 //! - [`shallow`] reads routing fields without decoding the whole message.
 
 pub mod command;
+mod release;
 pub mod rpc;
 mod secrets;
 pub mod shallow;
 mod watermarks;
 
+pub use release::{ClusterLevels, Level, Release};
 pub use watermarks::Watermarks;
 
 /// The `FileDescriptorSet` of all packages, imports included, for tools that compare or print the protocol.

@@ -15,6 +15,7 @@ use pd_core::schedule::load::{HotPeer, StoreLoad};
 use pd_core::state::GcScope;
 use proto::metapb::{self, StoreState};
 use proto::mvccpb::KeyValue;
+use proto::{ClusterLevels, Level, Release};
 use serde_json::{Value, json};
 
 const OPERATORS_MAX: usize = 50;
@@ -23,9 +24,10 @@ const HOT_PEERS_PER_CORE: usize = 6;
 /// Returns everything but the heat map.
 pub(crate) async fn state(leader_state: &LeaderState) -> Value {
     let stores = leader_state.peek().stores();
+    let level = ClusterLevels::of(&stores).highest;
     let stores = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
     let mut described = Vec::new();
-    crate::slices::visit_all(stores, |store| described.push(describe_store(leader_state, store))).await;
+    crate::slices::visit_all(stores, |store| described.push(describe_store(leader_state, store, level))).await;
     // A count from before the first region heartbeat would show a new cluster as healthy.
     let unhealthy = leader_state.regions.health().filter(|health| health.checked > 0).map(|health| {
         json!({
@@ -86,7 +88,7 @@ fn notices(leader_state: &LeaderState) -> Vec<Notice> {
     notices.into_iter().map(|notice| Notice { message: message(&notice.message), ..notice }).chain(recovery).collect()
 }
 
-fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {
+fn describe_store(leader_state: &LeaderState, store: &metapb::Store, level: Level) -> Value {
     let stats = leader_state.stores.report(store.id).stats;
     let (tree, scheduler) = (leader_state.regions.tree(), leader_state.scheduler());
     let (regions, leaders) = tree.store_totals(store.id).map_or((0, 0), |totals| (totals.regions(), totals.leaders()));
@@ -95,6 +97,8 @@ fn describe_store(leader_state: &LeaderState, store: &metapb::Store) -> Value {
     json!({
         "id": store.id,
         "address": store.address,
+        "release": Release::of(store).name,
+        "can_go_back_to": Release::of(store).can_go_back_to(level),
         "labels": store.labels.iter().map(|label| json!([label.key, label.value])).collect::<Value>(),
         "status": store_status(leader_state, store).name(),
         "silent_s": leader_state.stores.silence(store.id).as_secs(),

@@ -139,6 +139,8 @@ async fn route(member: &Rc<Member>, request: &HttpRequest, path: &[&str]) -> Htt
             "build_ts": "",
             "version": ANNOUNCED_VERSION,
             "git_hash": "",
+            "basalt_release": env!("CARGO_PKG_VERSION"),
+            "basalt_supported_level": proto::Level::NEWEST,
             "start_timestamp": member.started.seconds(),
         })),
         ("POST", ["pd", "api", "v1", "leader", "resign"]) => transfer_leader(member, None).await,

@@ -6,6 +6,7 @@ use base::UnixTime;
 use bytes::Bytes;
 use prost::Message;
 use proto::metapb::{self, NodeState, StoreState};
+use proto::{ClusterLevels, Release};
 
 /// Ids are reserved durably in windows of this size, as in PD.
 const ID_WINDOW: u64 = 1000;
@@ -388,13 +389,16 @@ impl State {
         Ok(())
     }
 
-    /// Keeps the nodes' version gate from closing again. Releases up to 0.2.0 register a path but no `git_hash`.
+    /// Keeps the nodes' version gate from closing again. Every real node registers a path.
     fn check_release(&self, store: &metapb::Store) -> Result<(), ClusterError> {
-        let is_old = |store: &metapb::Store| store.git_hash.is_empty() && !store.deploy_path.is_empty();
-        let live = || self.stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
-        if is_old(store) && !live().any(|other| is_old(&other)) && live().any(|other| !other.git_hash.is_empty()) {
-            let why = "all stores are newer than release 0.2.0, which cannot read their data; upgrade this node";
-            return Err(ClusterError::Refused(why.into()));
+        let (release, level) = (Release::of(store), ClusterLevels::of(&self.stores()).highest);
+        if release.supported < level && !store.deploy_path.is_empty() {
+            return Err(ClusterError::Refused(format!(
+                "this node runs {}, which cannot read the data of a cluster at level {level}; upgrade this node to \
+                 Basalt {}",
+                release.name,
+                level.release()
+            )));
         }
         Ok(())
     }

@@ -177,18 +177,20 @@ fn the_cluster_has_the_version_of_its_oldest_store() {
 }
 
 #[test]
-fn an_old_release_can_join_only_until_the_last_store_is_upgraded() {
+fn an_old_release_can_join_only_until_a_store_has_a_higher_level() {
     with_pd(|pd| async move {
         pd.bootstrap().await;
         let is_accepted = async |id, git_hash: &str| {
             let store = metapb::Store { git_hash: git_hash.into(), deploy_path: "/data".into(), ..store(id) };
             pd.put_store(store).await.is_none()
         };
-        for (id, git_hash) in [(1, ""), (3, "new"), (3, ""), (3, "new"), (1, "new")] {
+        let (old, held) = ("basalt-0.3.0+format.2", "basalt-0.4.0+level.1.3");
+        for (id, git_hash) in [(1, ""), (3, held), (1, held), (3, ""), (3, "basalt-0.3.0"), (3, old)] {
             assert!(is_accepted(id, git_hash).await, "store {id} as {git_hash:?}");
         }
-        assert!(!is_accepted(1, "").await && !is_accepted(4, "").await);
-        assert!(is_accepted(4, "new").await);
+        assert!(!is_accepted(1, "").await && !is_accepted(4, "").await && !is_accepted(4, "a1b2").await);
+        assert!(is_accepted(3, "basalt-0.4.0+level.3.3+format.2").await);
+        assert!(!is_accepted(4, old).await && is_accepted(4, held).await);
     });
 }
 
