@@ -110,8 +110,8 @@ MODULE_ORDER = {
     "consistency maintenance unsafe_recovery status driver",
     "pd": "clock metrics signal slices storage config error leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc log_backup",
-    "server": "config error ident state_file node encryption reserve_files coordinator disk_monitor pd gc compare "
-    "unsafe_recovery log_backup drain upgrade log_repair survey status control lock_search lock_resolver "
+    "server": "config error ident state_file node inventory encryption reserve_files coordinator disk_monitor pd gc "
+    "compare unsafe_recovery log_backup drain upgrade log_repair survey status control lock_search lock_resolver "
     "dispatch shutdown readiness startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",

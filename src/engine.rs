@@ -26,6 +26,9 @@ impl EngineSource for RocksSource {
     fn open(&self, _shard: ShardId, dir: &Path) -> Result<Engine, String> {
         RocksEngine::open(dir, &self.cache, &self.options).map(Engine::Rocks).map_err(|error| error.to_string())
     }
+    fn generation(&self, _shard: ShardId, dir: &Path) -> std::io::Result<u64> {
+        engine::rocks::manifest_number(dir)
+    }
     fn disk_budget(&self) -> Arc<DiskBudget> {
         self.options.disk_budget.clone()
     }

@@ -17,9 +17,9 @@ pub fn has_data(store: &Store) -> bool {
         && !store.labels.iter().any(|label| label.key == "engine" && label.value.starts_with("tiflash"))
 }
 
-/// Returns whether a store runs TiKV. Basalt's releases up to 0.2.0 register no `git_hash`.
+/// Returns whether a store runs TiKV.
 pub fn is_tikv(store: &Store) -> bool {
-    has_data(store) && !store.git_hash.is_empty() && !store.git_hash.starts_with("basalt")
+    has_data(store) && proto::Release::of(store).is_tikv()
 }
 
 /// Reads a store's API version from its status port. A probe with RawGetKeyTTL would end a store without TTLs.

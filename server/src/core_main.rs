@@ -57,7 +57,7 @@ async fn run_shards(
     coordinator: Option<Rc<Coordinator>>,
 ) -> Result<(), NodeError> {
     let CoreStart { mut commands, mailbox } = start;
-    let Some(ToCore::Open { shared, shards, ident }) = receive(&mut commands).await else { return Ok(()) };
+    let Some(ToCore::Open { shared, logs, ident }) = receive(&mut commands).await else { return Ok(()) };
     let host: Rc<CoreHost> = CoreHost::new(core, shared);
     let observer = node.clone();
     let observe = move |shard, event| match event {
@@ -67,10 +67,10 @@ async fn run_shards(
     };
     let transport = Relay::start(core, node.connection_owners.clone(), raft_client(node, &host));
     let environment = shard::core_environment(&host, transport, observe);
-    let local_shards = (0..shards).map(ShardId).filter(|shard| core_of(*shard, node.mailboxes.len()) == core);
+    let local_shards = (0..).map(ShardId).zip(logs).filter(|(shard, _)| core_of(*shard, node.mailboxes.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
-    for shard in local_shards {
-        opened.push(open_shard(node, &ident, shard, environment.clone()).await?);
+    for (shard, log) in local_shards {
+        opened.push(open_shard(node, &ident, shard, log, environment.clone()).await?);
     }
     let claims = opened.iter().flat_map(|opened| opened.claims.iter().cloned()).collect();
     let mut tombstones = Tombstones::new();
@@ -190,10 +190,12 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     }
 }
 
+/// Opens a shard that the inventory has found complete, or creates one that `node.json` does not count yet.
 async fn open_shard(
     node: &Arc<Node>,
     ident: &NodeIdent,
     shard: ShardId,
+    log_config: raftlog::LogConfig,
     environment: Environment,
 ) -> Result<Opened, NodeError> {
     let dir = shard_dir(&node.config.data_dir, shard);
@@ -219,8 +221,11 @@ async fn open_shard(
         configured => base::hash::fold(configured, u64::from(shard.0)),
     };
     let (store, log_dir, snap_dir) = (ident.store_id.into(), dir.join("log"), dir.join("snap"));
-    let (config, log_config) = (node.config.shard.clone(), node.config.log.clone());
+    let config = node.config.shard.clone();
     let opened = shard::open(shard, store, engine, &log_dir, &snap_dir, config, log_config, environment, seed).await?;
+    if shard.0 >= ident.shards && !(opened.claims.is_empty() && opened.lost.is_empty()) {
+        return Err(NodeError::Uncounted { dir });
+    }
     if let Some(corruption) = &opened.corruption {
         tracing::error!(
             shard = shard.0,

@@ -19,19 +19,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Runs until the node has one shard per core.
-pub(crate) async fn remove_surplus_shards(node: Arc<Node>, coordinator: Rc<Coordinator>, mut ident: NodeIdent) {
+pub(crate) async fn remove_surplus_shards(node: Arc<Node>, coordinator: Rc<Coordinator>, shards: u32) {
     let Ok(host) = coordinator.host() else { return };
-    while ident.shards as usize > node.mailboxes.len() {
+    for last in (node.mailboxes.len() as u32..shards).rev().map(ShardId) {
         // The mark covers one directory, and the start may have failed to delete the previous one.
         retry(async || finish_removal(&node).await).await;
-        let last = ShardId(ident.shards - 1);
         tracing::info!(shard = last.0, "draining a shard, because the node has fewer cores");
         // An older release would take a shard that its beacons no longer list for a hung one.
-        while !(host.node.resources.version_gate.is_open() && coordinator.regions.retire(&host, last).await) {
+        while !(host.node.resources.version_gate.may_send(proto::Level::V0_3)
+            && coordinator.regions.retire(&host, last).await)
+        {
             executor::sleep(POLL_INTERVAL).await;
         }
-        (ident.shards, ident.removing) = (last.0, true);
-        retry(async || ident.store(&node.config.data_dir).await).await;
+        let remove = move |ident: &mut NodeIdent| (ident.shards, ident.removing) = (last.0, true);
+        retry(async || node.ident_file.update(remove).await.map(drop)).await;
         retry(async || finish_removal(&node).await).await;
         base::rare::reached("shard removed");
         tracing::info!(shard = last.0, "removed a drained shard; the others get its memory at the next start");
@@ -65,6 +66,6 @@ async fn finish_removal(node: &Node) -> Result<(), NodeError> {
         return Err(NodeError::Io { what: format!("failed to delete {}", dir.display()), source });
     }
     // The mark may stay on a full disk. The write that adds a shard clears it.
-    let _ = NodeIdent { removing: false, ..ident }.store(data_dir).await;
+    let _ = node.ident_file.update(|ident| ident.removing = false).await;
     Ok(())
 }

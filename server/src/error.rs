@@ -4,6 +4,10 @@ use std::path::PathBuf;
 
 use pd_client::PdClientError;
 
+/// The remedy for a data directory that has lost a part.
+const RESTORE: &str = "mount or put back the current files or, if they are lost, replace the node: run `basalt ctl store \
+                       delete ID force`, and start it with an empty data directory (see docs/lost-files.md)";
+
 /// The reason why a node failed to start.
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages say it all")]
@@ -29,8 +33,19 @@ pub enum NodeError {
     LostBootstrap(String),
     #[error("there is no cluster yet to join; start its first node with --pd")]
     NoCluster,
-    #[error("{} lacks the shards of store {store}; remove node.json to start a wiped directory as a new store", dir.display())]
-    Wiped { dir: PathBuf, store: u64 },
+    #[error(
+        "the cluster has TiKV stores, such as store {store}, and Basalt cannot share regions with TiKV; check the PD endpoints, or see \"Migrating from TiKV\" in docs/backup.md"
+    )]
+    TikvCluster { store: u64 },
+    #[error("the cluster's upgrade was finalized, so this release cannot read its data; start release {needed}")]
+    OldRelease { needed: String },
+    /// A part of the data directory is gone. The node's peers would vote without their votes and log entries.
+    #[error("{} is missing or empty, but this store has had it; {RESTORE}", path.display())]
+    Missing { path: PathBuf },
+    #[error("{} is an older copy, from before the store's last start; {RESTORE}", path.display())]
+    Outdated { path: PathBuf },
+    #[error("{} has regions, but node.json does not count it, so one of them is an older copy; {RESTORE}", dir.display())]
+    Uncounted { dir: PathBuf },
     /// The data directory is a copy taken before the store's last start.
     #[error(
         "{} is a stale copy: it lacks the votes and writes of store {store} since its start at {last}; start from the original directory or, if that is lost, from an empty one as a new store; to accept the data loss, set \"start_timestamp\": {last} in node.json",
@@ -42,10 +57,16 @@ pub enum NodeError {
         /// The store's last start according to PD, in Unix seconds.
         last: i64,
     },
-    #[error(transparent)]
-    Open(#[from] shard::OpenError),
+    #[error("{0}; if files are missing or damaged, {RESTORE}")]
+    Open(shard::OpenError),
     #[error("another core stopped during start-up")]
     Stopped,
+}
+
+impl From<shard::OpenError> for NodeError {
+    fn from(error: shard::OpenError) -> NodeError {
+        NodeError::Open(error)
+    }
 }
 
 pub(crate) fn pd_error(error: PdClientError) -> NodeError {
@@ -60,9 +81,10 @@ pub(crate) fn pd_error(error: PdClientError) -> NodeError {
 #[derive(Debug, thiserror::Error)]
 #[allow(missing_docs, reason = "the error messages say it all")]
 pub enum IdentError {
-    /// The file is malformed or has a newer format.
-    #[error("failed to parse node.json: {0}")]
+    #[error("failed to parse node.json: {0}; {RESTORE}")]
     Unreadable(String),
+    #[error("node.json has the unknown {0}, because an upgrade to a later release was finalized; start that release")]
+    Newer(String),
     #[error(
         "cluster ID mismatch: the data belongs to cluster {ours}, but PD belongs to cluster {theirs}; check the PD endpoints or, if PD has lost its data, run `basalt ctl recover-pd`"
     )]

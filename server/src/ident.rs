@@ -1,37 +1,50 @@
 //! The node's identity: the file `node.json`, which is read first and rewritten on every start.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use base::ShardId;
+use executor::Class;
+use futures_util::lock::Mutex;
 use pd_client::{PdClient, PdClientError, StoreStart};
-use proto::metapb;
+use proto::{Level, metapb};
+use raftlog::LogConfig;
 use serde::{Deserialize, Serialize};
 use shard::ApiMode;
 
 use crate::error::{IdentError, pd_error};
-use crate::{NodeConfig, NodeError, shard_dir};
+use crate::{NodeConfig, NodeError};
 
-/// The format of a directory that may hold inline values.
-const FORMAT: u32 = 2;
-/// The format of a directory that has data keys.
+/// The format of a directory at level 1 or 2 that has data keys. Without them, its format is its level.
 const ENCRYPTED_FORMAT: u32 = 3;
+/// The format of all later levels, which release 0.3.0 refuses.
+const LEVEL_FORMAT: u32 = 4;
 
 /// The contents of `node.json`. See docs/reference/formats.md.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdent {
-    /// The version of the directory's format: 1, or 2 once the version gate has opened, or 3 once it has data keys.
-    pub format: u32,
-    /// With format 3: whether the format would otherwise be 1.
+    /// The lowest format that can express the directory's level and encryption, so that older releases can open it.
+    format: u32,
+    /// With format 3: whether the level is 1.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub awaits_gate: bool,
+    awaits_gate: bool,
+    /// With format 4: the level.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    level: Option<Level>,
+    /// With format 4: whether the directory has data keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    encrypted: bool,
     /// The cluster that the node belongs to.
     pub cluster_id: u64,
     /// The node's store id.
     pub store_id: u64,
     /// `V1`, `V1TTL` or `V2`.
     pub api: String,
-    /// The number of shards.
+    /// The number of shards that have been created.
     pub shards: u32,
+    /// The mark of each shard. Releases up to 0.3.0 drop the field, and must: they may create a shard anew.
+    #[serde(default)]
+    pub(crate) marks: Vec<ShardMark>,
     /// Whether the directory after that of the last shard belongs to a drained shard, and is being deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removing: bool,
@@ -43,6 +56,41 @@ pub struct NodeIdent {
     /// copy. This check also works with upstream PD.
     #[serde(default)]
     pub start_timestamp: u64,
+}
+
+/// How far a shard has come at least. 0 requires nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardMark {
+    /// See [`EngineSource::generation`](crate::EngineSource::generation).
+    pub(crate) engine: u64,
+    /// See [`LogConfig::mark`].
+    pub(crate) log: u64,
+}
+
+/// Orders the changes of a running node's `node.json`. Only core 0 takes the lock.
+pub(crate) struct IdentFile {
+    data_dir: Arc<Mutex<PathBuf>>,
+}
+
+impl IdentFile {
+    pub(crate) fn new(data_dir: PathBuf) -> IdentFile {
+        IdentFile { data_dir: Arc::new(Mutex::new(data_dir)) }
+    }
+
+    /// Changes the file durably, and returns its contents. A cancelled call still ends before the next one begins.
+    pub(crate) async fn update(&self, change: impl FnOnce(&mut NodeIdent) + 'static) -> Result<NodeIdent, NodeError> {
+        let data_dir = self.data_dir.clone();
+        let update = async move {
+            let data_dir = data_dir.lock().await;
+            let missing = || NodeError::Missing { path: data_dir.join("node.json") };
+            let mut ident = NodeIdent::load(&data_dir).await?.ok_or_else(missing)?;
+            change(&mut ident);
+            ident.marks.truncate(ident.shards as usize);
+            ident.store(&data_dir).await?;
+            Ok(ident)
+        };
+        executor::spawn_local(Class::Foreground, update).await
+    }
 }
 
 /// Returns the name of an API mode in `node.json`.
@@ -66,12 +114,26 @@ impl NodeIdent {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(NodeError::Io { what: format!("failed to read {}", path.display()), source }),
         };
+        Ok(Some(NodeIdent::parse(&text)?))
+    }
+
+    /// Parses the contents of `node.json`.
+    ///
+    /// # Errors
+    /// Returns [`IdentError`] if they are malformed, or only for a later release.
+    pub fn parse(text: &[u8]) -> Result<NodeIdent, IdentError> {
         let ident: NodeIdent =
-            serde_json::from_slice(&text).map_err(|error| IdentError::Unreadable(error.to_string()))?;
-        if !(1..=ENCRYPTED_FORMAT).contains(&ident.format) {
-            return Err(IdentError::Unreadable(format!("unknown format {}", ident.format)).into());
+            serde_json::from_slice(text).map_err(|error| IdentError::Unreadable(error.to_string()))?;
+        if !(1..=LEVEL_FORMAT).contains(&ident.format) {
+            return Err(IdentError::Newer(format!("format {}", ident.format)));
         }
-        Ok(Some(ident))
+        if ident.level.is_some() != (ident.format == LEVEL_FORMAT) {
+            return Err(IdentError::Unreadable("its format does not match its level".into()));
+        }
+        if ident.level() > Level::NEWEST {
+            return Err(IdentError::Newer(format!("level {}", ident.level())));
+        }
+        Ok(ident)
     }
 
     /// Returns the number of shards in `data_dir`, for sizing a node before its cores start. Returns 0 if the file is
@@ -82,7 +144,7 @@ impl NodeIdent {
     }
 
     /// Writes the file atomically and durably.
-    pub async fn store(&self, data_dir: &Path) -> Result<(), NodeError> {
+    async fn store(&self, data_dir: &Path) -> Result<(), NodeError> {
         let path = data_dir.join("node.json");
         let text = serde_json::to_vec_pretty(self).map_err(|error| IdentError::Unreadable(error.to_string()))?;
         executor::fs::write_atomic(&path, &text)
@@ -90,25 +152,35 @@ impl NodeIdent {
             .map_err(|source| NodeError::Io { what: format!("failed to write {}", path.display()), source })
     }
 
-    pub(crate) fn is_upgraded(&self) -> bool {
-        self.format >= FORMAT && !self.awaits_gate
+    /// Returns the level of the directory. Releases of lower levels refuse it.
+    pub fn level(&self) -> Level {
+        self.level.unwrap_or(if self.format == 1 || self.awaits_gate { Level::V0_2 } else { Level::V0_3 })
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
-        self.format == ENCRYPTED_FORMAT
+        self.encrypted || self.format == ENCRYPTED_FORMAT
     }
 
-    /// Returns the identity with the format that requires data keys, and that releases without encryption refuse.
-    fn encrypted(self) -> NodeIdent {
-        NodeIdent { format: ENCRYPTED_FORMAT, awaits_gate: !self.is_upgraded(), ..self }
+    pub(crate) fn raise_level(&mut self, level: Level) {
+        self.set_format(self.level().max(level), self.is_encrypted());
     }
 
-    /// Records the format that old releases refuse.
-    pub(crate) async fn upgrade(&mut self, data_dir: &Path) -> Result<(), NodeError> {
-        let upgraded = NodeIdent { format: self.format.max(FORMAT), awaits_gate: false, ..self.clone() };
-        upgraded.store(data_dir).await?;
-        *self = upgraded;
-        Ok(())
+    fn set_format(&mut self, level: Level, is_encrypted: bool) {
+        (self.format, self.awaits_gate, self.level, self.encrypted) = match (level > Level::V0_3, is_encrypted) {
+            (true, _) => (LEVEL_FORMAT, false, Some(level), is_encrypted),
+            (false, true) => (ENCRYPTED_FORMAT, level == Level::V0_2, None, false),
+            (false, false) => (level.0, false, None, false),
+        };
+    }
+
+    /// Returns the mark of a counted shard. If an earlier release has recorded none, the shard only has to exist.
+    pub(crate) fn mark(&self, shard: ShardId) -> ShardMark {
+        self.marks.get(shard.0 as usize).copied().unwrap_or(ShardMark { engine: 1, log: 1 })
+    }
+
+    /// Returns the configuration with which a tool opens the log of `shard`.
+    pub(crate) fn log_config(&self, shard: ShardId, common: &LogConfig) -> LogConfig {
+        LogConfig { mark: Some(Arc::new(self.mark(shard).log.into())), ..common.clone() }
     }
 
     /// Checks that the cluster id matches PD's, and that the API mode matches the configuration.
@@ -122,15 +194,9 @@ impl NodeIdent {
         Ok(())
     }
 
-    /// Returns the identity for a start on `cores` cores at `now`, in Unix seconds.
-    fn for_next_start(&self, cores: u32, now: u64) -> NodeIdent {
-        NodeIdent {
-            shards: self.shards.max(cores),
-            removing: self.removing && cores <= self.shards,
-            starts: self.starts + 1,
-            start_timestamp: now.max(self.start_timestamp + 1),
-            ..self.clone()
-        }
+    /// Returns the identity for a start at `now`, in Unix seconds.
+    fn for_next_start(&self, now: u64) -> NodeIdent {
+        NodeIdent { starts: self.starts + 1, start_timestamp: now.max(self.start_timestamp + 1), ..self.clone() }
     }
 
     /// Returns whether PD has seen a later start of the store than this data directory has.
@@ -143,7 +209,6 @@ impl NodeIdent {
 /// Loads the identity, or allocates a store id from PD and persists it before it is used. Each start is counted in the
 /// file. If the disk is too full for that, the start is not reported to PD.
 pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let cores = u32::try_from(config.cores.max(1)).unwrap_or(1);
     let ident = match NodeIdent::load(&config.data_dir).await? {
         Some(ident) => {
             ident.check(pd.cluster_id(), config.api)?;
@@ -152,27 +217,23 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
         }
         None => NodeIdent {
             format: 1,
-            awaits_gate: false,
             cluster_id: pd.cluster_id(),
             store_id: pd.alloc_id().await.map_err(pd_error)?,
             api: api_name(config.api).into(),
-            shards: 0,
-            removing: false,
-            starts: 0,
-            start_timestamp: 0,
+            ..NodeIdent::default()
         },
     };
     // A start that the checks above refuse must not leave the directory in need of a master key.
     config.encryption().activate(&config.data_dir).await?;
-    let started = ident.for_next_start(cores, executor::unix_time().seconds());
-    let started = if config.encryption().has_keys() { started.encrypted() } else { started };
+    let mut started = ident.for_next_start(executor::unix_time().seconds());
+    started.set_format(ident.level(), ident.is_encrypted() || config.encryption().has_keys());
     match started.store(&config.data_dir).await {
         Ok(()) => {
             let nonce = executor::with_rng(base::Prng::next_u64);
             let start = StoreStart { count: started.starts, nonce };
             Ok((started, Some(start)))
         }
-        Err(error) if started.shards > ident.shards || started.format > ident.format => Err(error),
+        Err(error) if ident.shards == 0 || started.is_encrypted() != ident.is_encrypted() => Err(error),
         // A full disk must not prevent a start.
         Err(error) => {
             tracing::warn!(%error, "failed to record this start in node.json");
@@ -181,8 +242,7 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
     }
 }
 
-/// Rejects a data directory that lacks the shards of a registered store, or that predates the store's last start. Its
-/// peers would have lost votes and log entries.
+/// Rejects a data directory that predates the store's last start. Its peers would have lost votes and log entries.
 async fn check_data_dir(ident: &NodeIdent, config: &NodeConfig, pd: &PdClient) -> Result<(), NodeError> {
     let registered = match pd.store(ident.store_id).await {
         Ok(registered) => registered,
@@ -191,9 +251,6 @@ async fn check_data_dir(ident: &NodeIdent, config: &NodeConfig, pd: &PdClient) -
         Err(error) => return Err(pd_error(error)),
     };
     let (dir, store) = (config.data_dir.clone(), ident.store_id);
-    if !executor::fs::exists(&shard_dir(&dir, ShardId(0)).join("log")).await.unwrap_or(true) {
-        return Err(NodeError::Wiped { dir, store });
-    }
     if ident.is_stale(&registered) {
         return Err(NodeError::Stale { dir, store, last: registered.start_timestamp });
     }
@@ -212,14 +269,13 @@ mod tests {
         let api = api_name(ApiMode::V1).into();
         NodeIdent {
             format: 1,
-            awaits_gate: false,
             cluster_id: 7,
             store_id: 1,
             api,
             shards: 2,
-            removing: false,
             starts: 3,
             start_timestamp,
+            ..NodeIdent::default()
         }
     }
 
@@ -228,7 +284,7 @@ mod tests {
         let copy = ident(100);
         // Includes a restart within the same second, and one after the clock was set back.
         for now in [100, 50, 500] {
-            let started = copy.for_next_start(1, now);
+            let started = copy.for_next_start(now);
             assert_eq!((started.shards, started.starts), (2, 4));
             assert!(started.start_timestamp > copy.start_timestamp && started.start_timestamp >= now);
             assert!(copy.is_stale(&registered(started.start_timestamp)), "the copy lacks the start at {now}");
@@ -246,12 +302,26 @@ mod tests {
     }
 
     #[test]
-    fn encryption_neither_opens_nor_closes_the_version_gate() {
-        for format in [1, 2] {
-            let encrypted = NodeIdent { format, ..ident(0) }.encrypted().encrypted();
-            let stored: NodeIdent = serde_json::from_value(serde_json::json!(encrypted)).expect("valid");
-            assert_eq!((stored.format, stored.is_upgraded()), (3, format == 2));
+    fn each_level_has_the_format_of_its_release() {
+        for (level, formats) in [(Level::V0_2, [1, 3]), (Level::V0_3, [2, 3]), (Level::V0_4, [4, 4])] {
+            for (is_encrypted, format) in [false, true].into_iter().zip(formats) {
+                let mut ident = ident(0);
+                ident.set_format(Level::V0_2, is_encrypted);
+                ident.raise_level(level);
+                let stored = NodeIdent::parse(&serde_json::to_vec(&ident).expect("JSON")).expect("valid");
+                assert_eq!((stored.format, stored.level(), stored.is_encrypted()), (format, level, is_encrypted));
+            }
         }
+    }
+
+    #[test]
+    fn format_4_is_read_unless_its_level_is_unknown() {
+        let text = r#"{"format":4,"level":3,"encrypted":true,"cluster_id":7,"store_id":1,"api":"V1","shards":1,
+            "marks":[{"engine":5,"log":9}]}"#;
+        let stored = NodeIdent::parse(text.as_bytes()).expect("valid");
+        assert_eq!((stored.level(), stored.is_encrypted()), (Level::V0_4, true));
+        assert_eq!(stored.mark(ShardId(0)), ShardMark { engine: 5, log: 9 });
+        assert!(matches!(NodeIdent::parse(text.replace(":3", ":99").as_bytes()), Err(IdentError::Newer(_))));
     }
 
     #[test]

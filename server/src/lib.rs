@@ -6,6 +6,8 @@
 //! |---|---|
 //! | `config`, `error`, `node` | the node's settings, its start-up errors, and the handle that all cores share |
 //! | `ident` | the store's identity in `node.json` |
+//! | `inventory` | checks that no shard is missing or outdated |
+//! | `upgrade` | raises the level of the data directory and of the version gate |
 //! | `encryption` | loads the data keys, and reports how much is still plain text |
 //! | `coordinator` | node-wide state on core 0: the region map, merges, the balancer, the deadlock detector |
 //! | `disk_monitor` | watches free disk space |
@@ -33,6 +35,7 @@ mod encryption;
 mod error;
 mod gc;
 mod ident;
+mod inventory;
 mod lock_resolver;
 mod lock_search;
 mod log_backup;

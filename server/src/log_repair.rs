@@ -26,7 +26,7 @@ pub fn check_node_logs<'a>(
     accept: Option<&'a [metapb::Region]>,
 ) -> LocalBoxFuture<'a, Result<Vec<(ShardId, CorruptionReport)>, NodeError>> {
     Box::pin(async move {
-        let (ident, _lock) = lock_stopped_node(data_dir, log).await?;
+        let (ident, _lock) = lock_stopped_node(data_dir, &source, log).await?;
         let mut engines = Vec::new();
         for shard in (0..ident.shards).map(ShardId) {
             let (source, dir) = (source.clone(), shard_dir(data_dir, shard).join("engine"));
@@ -36,7 +36,8 @@ pub fn check_node_logs<'a>(
         let check = async |shard: ShardId, engine: &Engine, accept: Option<&RepairContext>| {
             let dir = shard_dir(data_dir, shard);
             let (log_dir, snap_dir) = (dir.join("log"), dir.join("snap"));
-            inspect_corruption(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log.clone(), accept).await
+            let log = ident.log_config(shard, log);
+            inspect_corruption(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log, accept).await
         };
         let mut reports = Vec::new();
         for (shard, engine) in &engines {
@@ -62,6 +63,7 @@ pub fn check_node_logs<'a>(
 /// Reads the identity and the data keys of a stopped node, and keeps the node from starting until the lock is dropped.
 pub(crate) async fn lock_stopped_node(
     data_dir: &Path,
+    source: &Arc<dyn EngineSource>,
     log: &LogConfig,
 ) -> Result<(NodeIdent, executor::fs::DirLock), NodeError> {
     let io = |what: &str| {
@@ -72,5 +74,6 @@ pub(crate) async fn lock_stopped_node(
     let ident = NodeIdent::load(data_dir).await?.ok_or_else(not_found)?;
     let lock = executor::fs::lock_dir(data_dir).await.map_err(io("failed to lock the data directory"))?;
     crate::encryption::load_keys(data_dir, &log.encryption).await?;
+    crate::inventory::check_shards(data_dir, &ident, source).await?;
     Ok((ident, lock))
 }

@@ -58,7 +58,7 @@ impl StoreSurvey {
         log: &'a LogConfig,
     ) -> LocalBoxFuture<'a, Result<StoreSurvey, NodeError>> {
         Box::pin(async move {
-            let (ident, _lock) = crate::log_repair::lock_stopped_node(data_dir, log).await?;
+            let (ident, _lock) = crate::log_repair::lock_stopped_node(data_dir, &source, log).await?;
             let saved = watermarks::load(data_dir, ident.cluster_id).await;
             let mut survey = StoreSurvey::new(&ident, saved);
             for shard in (0..ident.shards).map(ShardId) {
@@ -67,8 +67,8 @@ impl StoreSurvey {
                 let (engine_dir, log_dir, snap_dir) = (dir.join("engine"), dir.join("log"), dir.join("snap"));
                 let open = move || source.open(shard, &engine_dir);
                 let engine = executor::blocking(Class::Background, open).await.map_err(failed)?;
-                let store = ident.store_id.into();
-                let regions = shard::replay_offline(shard, store, &engine, &log_dir, &snap_dir, log.clone()).await?;
+                let (store, log) = (ident.store_id.into(), ident.log_config(shard, log));
+                let regions = shard::replay_offline(shard, store, &engine, &log_dir, &snap_dir, log).await?;
                 regions.iter().for_each(|region| survey.add_region(&ident, region));
                 let is_v2 = is_v2(&ident);
                 let finish = move || {

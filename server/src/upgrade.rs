@@ -1,100 +1,115 @@
-//! Follows PD's list of stores, and moves the data directory to format 2, which releases up to 0.2.0 refuse.
+//! Follows PD's list of stores, and raises the level of the data directory and of the version gate.
 //!
 //! ```text
-//!  no store is old, or one has the mark ─▶ format 2 ─▶ mark in PD ─▶ all stores have the mark ─▶ inline values
+//!  all stores support the level and it is finalized, or one store reports it
+//!      ─▶ its messages ─▶ level in node.json ─▶ reported to PD ─▶ all stores report it ─▶ its stored formats
 //! ```
 //!
-//! A store that registers after the last step sees a mark before it accepts connections. Every node that may hold
-//! inline values thus keeps them from old stores, whichever PD the cluster has.
+//! A store that registers after the last step sees the level before it accepts connections. Every node that may hold
+//! a new format thus keeps it from old stores, whichever PD the cluster has.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pd_client::StoreStart;
-use proto::metapb;
+use pd_client::{StoreStart, UpgradeDecision};
+use proto::metapb::{Store, StoreState};
+use proto::{ClusterLevels, Level, Release};
 
 use crate::coordinator::{Coordinator, addresses};
 use crate::error::pd_error;
-use crate::{Node, NodeError, NodeIdent};
+use crate::{Node, NodeError};
 
-/// The start of the `git_hash` of a store, and its end once the directory has format 2.
-const PREFIX: &str = "basalt-";
-const MARK: &str = "+format.2";
-
-/// The first pause while other stores lack the mark. It doubles up to the interval of the store heartbeats.
+/// The first pause while other stores report a lower level. It doubles up to the interval of the store heartbeats.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns the `git_hash` with which a node registers.
-pub(crate) fn git_hash(ident: &NodeIdent) -> String {
-    [PREFIX, env!("CARGO_PKG_VERSION"), if ident.is_upgraded() { MARK } else { "" }].concat()
-}
-
-fn lacks_mark(store: &metapb::Store) -> bool {
-    store.git_hash.starts_with(PREFIX)
-        && !store.git_hash.ends_with(MARK)
-        && store.state() != metapb::StoreState::Tombstone
-}
-
-/// Upgrades the directory if that is due with these `stores`, which the version gate has seen.
-pub(crate) async fn upgrade_if_due(
-    node: &Node,
-    coordinator: &Coordinator,
-    ident: &mut NodeIdent,
-    stores: &[metapb::Store],
-) {
-    let is_open = coordinator.host().is_ok_and(|host| host.node.resources.version_gate.is_open());
-    if !ident.is_upgraded() && (is_open || stores.iter().any(|store| store.git_hash.ends_with(MARK))) {
-        coordinator.addresses.exclude_old_releases();
-        if let Err(error) = ident.upgrade(&node.config.data_dir).await {
-            tracing::warn!(%error, "failed to upgrade the data directory's format; retrying later");
-        }
-    }
-}
-
-/// Runs until the node stops. The removal of shards also writes `node.json`, so it starts after the upgrade.
-pub(crate) async fn follow_stores(
+/// A node's part in an upgrade.
+pub(crate) struct Upgrader {
     node: Arc<Node>,
     coordinator: Rc<Coordinator>,
-    mut ident: NodeIdent,
+    /// The level in `node.json`.
+    level: Level,
     start: Option<StoreStart>,
-) {
-    let period = node.config.store_heartbeat;
-    let log = |error: &NodeError| tracing::debug!(%error, "failed to refresh the stores; using the cached ones");
-    while !ident.is_upgraded() {
-        executor::sleep(period).await;
-        if let Ok(stores) = addresses::fetch_all(&coordinator).await.inspect_err(log) {
-            upgrade_if_due(&node, &coordinator, &mut ident, &stores).await;
+    /// A new cluster has no release to go back to, unless it begins with an older store.
+    is_new_cluster: bool,
+}
+
+impl Upgrader {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        coordinator: Rc<Coordinator>,
+        level: Level,
+        start: Option<StoreStart>,
+        is_new_cluster: bool,
+    ) -> Upgrader {
+        Upgrader { node, coordinator, level, start, is_new_cluster }
+    }
+
+    /// Raises the level if that is due with these `stores`, which the version gate has seen.
+    pub(crate) async fn raise_if_due(&mut self, stores: &[Store]) {
+        let Ok(host) = self.coordinator.host() else { return };
+        let levels = ClusterLevels::of(stores);
+        let supported = levels.supported.min(Level::NEWEST);
+        self.is_new_cluster &= supported == Level::NEWEST;
+        let reached = levels.highest.clamp(self.level, Level::NEWEST);
+        let decision = if reached < supported { self.fetch_decision().await } else { None };
+        let due = decision.map_or(reached, |decision| decision.level.clamp(reached, supported));
+
+        // One reminder is enough.
+        let first = stores.iter().filter(|store| store.state() != StoreState::Tombstone).map(|store| store.id).min();
+        let is_undecided = due < supported && decision.is_some_and(|decision| !decision.is_held);
+        self.node.reminds_of_upgrade.store(is_undecided && first == Some(host.node.store.0), Ordering::Relaxed);
+
+        self.coordinator.addresses.exclude_below(due);
+        host.node.resources.version_gate.finalize(due);
+        if due > self.level {
+            match self.node.ident_file.update(move |ident| ident.raise_level(due)).await {
+                Ok(_) => {
+                    self.level = due;
+                    tracing::info!(level = due.0, "the data directory now needs release {} or later", due.release());
+                }
+                Err(error) => tracing::warn!(%error, "failed to raise the data directory's level; retrying later"),
+            }
         }
     }
-    let refresh = async {
+
+    async fn fetch_decision(&self) -> Option<UpgradeDecision> {
+        match Box::pin(self.coordinator.pd().ok()?.upgrade_decision()).await {
+            Ok(None) if self.is_new_cluster => Some(UpgradeDecision { level: Level::NEWEST, is_held: false }),
+            Ok(decision) => Some(decision.unwrap_or_default()),
+            Err(error) => {
+                tracing::warn!(%error, "failed to learn whether the upgrade is finalized; retrying later");
+                None
+            }
+        }
+    }
+
+    /// Runs until the node stops.
+    pub(crate) async fn follow_stores(mut self) {
+        let period = self.node.config.store_heartbeat;
+        let log = |error: &NodeError| tracing::debug!(%error, "failed to refresh the stores; using the cached ones");
         let mut pause = FIRST_PAUSE;
         loop {
-            let is_done = exchange_marks(&coordinator, &ident, start.as_ref()).await.inspect_err(log).unwrap_or(false);
+            let is_done = Box::pin(self.exchange_levels()).await.inspect_err(log).unwrap_or(false);
             pause = if is_done { period } else { pause.min(period) };
             executor::sleep(pause).await;
             pause = pause.saturating_mul(2);
         }
-    };
-    futures_util::join!(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.clone()), refresh);
-}
+    }
 
-/// Refreshes the stores, and gives this one the mark if PD lacks it. Returns whether all had it.
-async fn exchange_marks(
-    coordinator: &Coordinator,
-    ident: &NodeIdent,
-    start: Option<&StoreStart>,
-) -> Result<bool, NodeError> {
-    let (stores, host) = (addresses::fetch_all(coordinator).await?, coordinator.host()?);
-    let Some(own) = stores.iter().find(|store| store.id == ident.store_id) else { return Ok(false) };
-    if lacks_mark(own) {
-        let marked = metapb::Store { git_hash: git_hash(ident), ..own.clone() };
-        coordinator.pd()?.put_store(marked, start).await.map_err(pd_error)?;
+    /// Refreshes the stores, and reports this one's level if PD lacks it. Returns whether all had that level.
+    async fn exchange_levels(&mut self) -> Result<bool, NodeError> {
+        let (stores, host) = (addresses::fetch_all(&self.coordinator).await?, self.coordinator.host()?);
+        let Some(own) = stores.iter().find(|store| store.id == host.node.store.0) else { return Ok(false) };
+        self.raise_if_due(&stores).await;
+        let listed = Release::of(own);
+        if listed.level < self.level.min(listed.supported) && own.state() != StoreState::Tombstone {
+            let raised = Store { git_hash: Release::git_hash(self.level), ..own.clone() };
+            self.coordinator.pd()?.put_store(raised, self.start.as_ref()).await.map_err(pd_error)?;
+        }
+        let lowest = ClusterLevels::of(&stores).lowest;
+        host.node.resources.version_gate.record_directories(lowest);
+        Ok(lowest >= self.level)
     }
-    let gate = &host.node.resources.version_gate;
-    let is_done = gate.is_open() && !stores.iter().any(lacks_mark);
-    if is_done {
-        gate.record_directory_upgrade();
-    }
-    Ok(is_done)
 }

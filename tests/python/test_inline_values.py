@@ -36,7 +36,7 @@ def test_a_node_that_joins_after_an_old_store_takes_the_format_of_the_cluster(fo
         old = metapb.Store(id=1_000_000, address="127.0.0.1:0", version="8.5.0")
         assert not cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=old)).header.error.type
     with start("late-node", nodes=2):
-        assert json.loads((folder / "late-node/data/node-2/node.json").read_text())["format"] == 2
+        assert json.loads((folder / "late-node/data/node-2/node.json").read_text())["level"] == 3
 
 
 def test_batched_gets_of_inline_values_share_a_snapshot_and_need_no_point_read(start):

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base::{Instant, StoreId};
 use executor::Class;
-use proto::metapb;
+use proto::{Level, Release, metapb};
 use shard::{Lookup, Reply};
 
 use crate::coordinator::Coordinator;
@@ -28,39 +28,47 @@ const UNLISTED_WAIT: Duration = Duration::from_secs(600);
 #[derive(Default)]
 pub(crate) struct StoreAddresses {
     known: RefCell<BTreeMap<StoreId, String>>,
-    /// The stores of releases up to 0.2.0, and when PD has last listed each.
-    old: RefCell<BTreeMap<StoreId, Instant>>,
-    excludes_old: Cell<bool>,
+    /// The stores of releases with a lower level than this one, and when PD has last listed each.
+    old: RefCell<BTreeMap<StoreId, (metapb::Store, Instant)>>,
+    required: Cell<Option<Level>>,
 }
 
 impl StoreAddresses {
     fn cached(&self, store: StoreId) -> Option<String> {
-        let is_excluded = self.excludes_old.get() && self.old.borrow().contains_key(&store);
-        self.known.borrow().get(&store).filter(|_| !is_excluded).cloned()
+        self.known.borrow().get(&store).filter(|_| !self.is_excluded(store)).cloned()
     }
 
-    /// Stops connecting to stores of old releases. Only Basalt's own PD refuses them.
-    pub(crate) fn exclude_old_releases(&self) {
-        self.excludes_old.set(true);
+    fn is_excluded(&self, store: StoreId) -> bool {
+        self.old.borrow().get(&store).is_some_and(|(old, _)| Some(Release::of(old).supported) < self.required.get())
+    }
+
+    /// Stops connecting to stores that do not support `level`. Only Basalt's own PD refuses them.
+    pub(crate) fn exclude_below(&self, level: Level) {
+        self.required.set(self.required.get().max(Some(level)));
     }
 
     /// Returns the stores of old releases that PD has listed lately.
     fn recent_old_stores(&self) -> Vec<metapb::Store> {
         let old = self.old.borrow();
-        let recent = old.iter().filter(|(_, listed)| executor::now().since(**listed) < UNLISTED_WAIT);
-        recent.map(|(id, _)| metapb::Store { id: id.0, ..Default::default() }).collect()
+        let recent = old.values().filter(|(_, listed)| executor::now().since(*listed) < UNLISTED_WAIT);
+        recent.map(|(store, _)| store.clone()).collect()
     }
 
     fn update(&self, store: metapb::Store) {
-        if !store.git_hash.is_empty() || store.deploy_path.is_empty() || store.state() == metapb::StoreState::Tombstone
-        {
-            self.old.borrow_mut().remove(&StoreId(store.id));
-        } else if self.old.borrow_mut().insert(StoreId(store.id), executor::now()).is_none() && self.excludes_old.get()
-        {
-            tracing::error!(
-                store = store.id,
-                "a store of an old release cannot read this node's data, and gets none; upgrade it"
-            );
+        let id = StoreId(store.id);
+        // Every real node registers a path.
+        let is_old = Release::of(&store).supported < Level::NEWEST && !store.deploy_path.is_empty();
+        if is_old && store.state() != metapb::StoreState::Tombstone {
+            let is_first = self.old.borrow_mut().insert(id, (store.clone(), executor::now())).is_none();
+            if is_first && self.is_excluded(id) {
+                tracing::error!(
+                    store = store.id,
+                    release = Release::of(&store).name,
+                    "a store of an old release cannot read this node's data, and gets none; upgrade it"
+                );
+            }
+        } else {
+            self.old.borrow_mut().remove(&id);
         }
         if store.state() == metapb::StoreState::Tombstone {
             self.known.borrow_mut().remove(&StoreId(store.id));
@@ -160,9 +168,9 @@ mod tests {
             let old = metapb::Store { deploy_path: "/data".into(), ..store_at("d:1").await.expect("a store") };
             addresses.update(old.clone());
             assert!(addresses.cached(STORE).is_some() && addresses.recent_old_stores().len() == 1);
-            addresses.exclude_old_releases();
+            addresses.exclude_below(Level::V0_3);
             assert_eq!(cache().find(STORE, Lookup::Fresh, ready(Some(old.clone()))).await, None);
-            addresses.update(metapb::Store { git_hash: "new".into(), ..old });
+            addresses.update(metapb::Store { git_hash: Release::git_hash(Level::V0_2), ..old });
             assert!(addresses.cached(STORE).is_some() && addresses.recent_old_stores().is_empty());
         };
         sim.block_on(node, test, Duration::from_secs(60)).expect("no lookup blocks on an unresponsive PD");

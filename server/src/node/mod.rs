@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  coordinator (core 0)                        every core
-//!  identity, PD ───── Open{shared, shards} ──▶ open shards, replay logs
+//!  identity, PD ───── Open{shared, logs} ────▶ open shards, replay logs
 //!  resolve claims ◀── Opened{claims} ──────────┘
 //!      └───────────── Serve{erase, routes} ──▶ erase stale copies, start shards, read the mailbox
 //!  register in PD ◀── Started ─────────────────┘
@@ -22,10 +22,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::{DiskBudget, Engine};
 use executor::{MailboxReceiver, MailboxSender};
+use raftlog::LogConfig;
 use service::backup::BackupWorkers;
 use service::cdc::CdcLimits;
 use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombstones};
 
+use crate::ident::IdentFile;
 use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
 use destroyed::DestroyedRangesFile;
 use log_checkpoints::LogCheckpoints;
@@ -34,6 +36,9 @@ use log_checkpoints::LogCheckpoints;
 pub trait EngineSource: Send + Sync + 'static {
     /// Opens or creates the engine of `shard` in `dir`. Runs on the blocking pool.
     fn open(&self, shard: ShardId, dir: &Path) -> Result<Engine, String>;
+    /// Returns 0 if `dir` has no engine, and otherwise a number that never falls. If each open raises it, older copies
+    /// are detected. Changes no file, and runs on the blocking pool.
+    fn generation(&self, shard: ShardId, dir: &Path) -> std::io::Result<u64>;
     /// Returns the budget that the engines use, for the other background work of the node. Called once per start.
     fn disk_budget(&self) -> Arc<DiskBudget> {
         Arc::default()
@@ -72,7 +77,7 @@ pub struct NodeReady {
 
 /// A start-up or shutdown command from the coordinator to a core.
 pub(crate) enum ToCore {
-    Open { shared: Arc<NodeShared>, shards: u32, ident: NodeIdent },
+    Open { shared: Arc<NodeShared>, logs: Vec<LogConfig>, ident: NodeIdent },
     Serve { erase: Vec<(ShardId, RegionId)>, routes: Vec<(RegionId, Option<ShardId>)> },
     Close,
 }
@@ -105,6 +110,9 @@ pub(crate) struct CoreStart {
 pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
+    pub(crate) ident_file: IdentFile,
+    /// Whether this node posts the notice of an upgrade that is neither finalized nor held.
+    pub(crate) reminds_of_upgrade: AtomicBool,
     pub(crate) mailboxes: Vec<MailboxSender<CoreMessage>>,
     pub(crate) to_cores: Vec<MailboxSender<ToCore>>,
     pub(crate) to_coordinator: MailboxSender<FromCore>,
@@ -142,6 +150,8 @@ impl Node {
         let receivers = mailbox_receivers.into_iter().zip(command_receivers);
         let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
+            ident_file: IdentFile::new(config.data_dir.clone()),
+            reminds_of_upgrade: AtomicBool::new(false),
             disk_limits: Mutex::new(config.disk),
             polls_disk_fast: AtomicBool::new(false),
             connection_owners: ConnectionOwners::new(cores, &config.shard),

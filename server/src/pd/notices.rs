@@ -21,6 +21,11 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         executor::sleep(node.config.store_heartbeat.min(Notice::LIFETIME / 4)).await;
         let ((lag, failures), now, mut notices) =
             (node.cdc_limits.take_lag_and_failures(), executor::now(), coordinator.gc_notices.borrow().clone());
+        if node.reminds_of_upgrade.load(std::sync::atomic::Ordering::Relaxed) {
+            let text =
+                "all stores are upgraded; run `basalt ctl upgrade finalize`, or `hold` to keep the way back open";
+            notices.push(Notice::warning("upgrade-pending", text.into()));
+        }
         let mut warn = |kind, text: &str| notices.push(Notice::warning(kind, format!("store {store} {text}")));
         failed_at = (failures > 0).then_some(now).or(failed_at).filter(|at| now.since(*at) < MINUTE);
         if failed_at.is_some() {

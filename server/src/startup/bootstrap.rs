@@ -4,6 +4,7 @@
 //! creates its region until it has acted on PD's decision. After a crash, the marker proves that the region has never
 //! served a request.
 
+use std::cell::Cell;
 use std::io::ErrorKind;
 use std::path::Path;
 
@@ -22,11 +23,12 @@ const MARKER_FILE: &str = "bootstrapping";
 const FIRST_EPOCH: metapb::RegionEpoch = metapb::RegionEpoch { conf_ver: 1, version: 1 };
 
 /// Creates the cluster's first region unless the cluster is already bootstrapped. The region is durable before PD
-/// learns of it, so a node that crashes in between resumes with the same region.
+/// learns of it, so a node that crashes in between resumes with the same region. Sets `is_new_cluster` if it tries.
 pub(super) async fn bootstrap(
     coordinator: &Coordinator,
     store: &metapb::Store,
     config: &NodeConfig,
+    is_new_cluster: &Cell<bool>,
 ) -> Result<(), NodeError> {
     let marker = config.data_dir.join(MARKER_FILE);
     if coordinator.pd()?.is_bootstrapped().await.map_err(pd_error)? {
@@ -38,6 +40,7 @@ pub(super) async fn bootstrap(
     } else if config.join_only {
         return Err(NodeError::NoCluster);
     } else {
+        is_new_cluster.set(true);
         propose_first_region(coordinator, store, &marker).await?;
     }
     match executor::fs::remove_file(&marker).await {

@@ -2,8 +2,10 @@
 
 mod advertise;
 mod bootstrap;
+mod compatibility;
 mod pd_probe;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -15,7 +17,7 @@ use executor::net::TcpListener;
 use executor::{Class, MailboxReceiver, Task};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
-use proto::metapb;
+use proto::{Release, metapb};
 use shard::{
     Claim, CoreHost, CoreMessage, NodeShared, RegionMap, Route, Tombstone, Tombstones, core_of, merge_tombstones,
 };
@@ -27,10 +29,12 @@ use crate::coordinator::region_reports::report_splits;
 use crate::coordinator::{Coordinator, addresses, balance};
 use crate::error::pd_error;
 use crate::ident::identify;
+use crate::inventory::Inventory;
 use crate::node::{FromCore, ToCore};
 use crate::pd::heartbeat::{region_heartbeats, store_heartbeats};
 use crate::pd::{keyspace_bounds, resolved_ts, watermarks};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
+use crate::upgrade::Upgrader;
 use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, disk_monitor, gc, reserve_files, status};
 
 /// The pause between attempts to reach PD during start-up.
@@ -67,8 +71,9 @@ async fn serve(
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
     crate::encryption::load_keys(data_dir, node.config.encryption()).await?;
     crate::drain::resume_removal(node).await?;
-    let starting = start(node, &coordinator, from_cores);
-    let (mut ident, start) = futures_util::select_biased! {
+    let mut inventory = Inventory::take(node).await?;
+    let starting = Box::pin(start(node, &coordinator, from_cores, &mut inventory));
+    let (ident, start) = futures_util::select_biased! {
         started = starting.fuse() => started?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
@@ -85,7 +90,7 @@ async fn serve(
         address: address.clone(),
         status_address: status_address.clone(),
         version: ANNOUNCED_VERSION.into(),
-        git_hash: crate::upgrade::git_hash(&ident),
+        git_hash: Release::git_hash(ident.level()),
         start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
         deploy_path: node.config.data_dir.display().to_string(),
         labels: node.config.labels.iter().map(label).collect(),
@@ -95,8 +100,10 @@ async fn serve(
         // Without a path PD admits the store at any time, as an upstream PD would.
         (store.git_hash, store.deploy_path) = Default::default();
     }
+    let is_new_cluster = Cell::new(false);
     let registered = retry_while_pd_is_down(async || {
-        bootstrap::bootstrap(&coordinator, &store, &node.config).await?;
+        bootstrap::bootstrap(&coordinator, &store, &node.config, &is_new_cluster).await?;
+        compatibility::check(&coordinator.pd()?, Some(store.id)).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
         // The node must know the removed stores before it accepts their connections.
         addresses::fetch_all(&coordinator).await
@@ -105,7 +112,8 @@ async fn serve(
         result = registered.fuse() => result?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
-    crate::upgrade::upgrade_if_due(node, &coordinator, &mut ident, &stores).await;
+    let mut upgrader = Upgrader::new(node.clone(), coordinator.clone(), ident.level(), start, is_new_cluster.get());
+    upgrader.raise_if_due(&stores).await;
     let host = coordinator.host()?;
     coordinator.reports.start(&host);
     listen_to_pd(&coordinator)?;
@@ -114,7 +122,9 @@ async fn serve(
         spawn_background(crate::readiness::track(coordinator.clone(), host.clone(), stores.len() == 1)),
         spawn_background(status::serve(node.clone(), coordinator.clone(), ident.clone(), status_listener)),
         spawn_background(balance::run_migrations(coordinator.clone())),
-        spawn_background(crate::upgrade::follow_stores(node.clone(), coordinator.clone(), ident.clone(), start)),
+        spawn_background(upgrader.follow_stores()),
+        spawn_background(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.shards)),
+        spawn_background(inventory.clone().keep_saved(node.clone())),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(crate::pd::resource_groups::follow(coordinator.clone(), node.config.store_heartbeat)),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
@@ -147,6 +157,7 @@ async fn serve(
     let evicted = wait_all_evicted(from_cores, drained, node.to_cores.len());
     let _ = executor::timeout(shutdown::EVICT_LIMIT + DRAIN_GRACE, evicted).await;
     tasks.into_iter().for_each(Task::cancel);
+    inventory.close(node).await;
     Ok(())
 }
 
@@ -160,13 +171,18 @@ async fn start(
     node: &Arc<Node>,
     coordinator: &Rc<Coordinator>,
     from_cores: &mut MailboxReceiver<FromCore>,
+    inventory: &mut Inventory,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let pd = futures_util::select_biased! {
         pd = retry_while_pd_is_down(async || connect(&node.config).await).fuse() => pd?,
         never = pd_probe::report_endpoints(&node.config).fuse() => match never {},
     };
+    if NodeIdent::load(&node.config.data_dir).await?.is_none() {
+        // A refusal at this point leaves the directory free for another cluster.
+        retry_while_pd_is_down(async || compatibility::check(&pd, None).await).await?;
+    }
     let is_disk_full = reserve_files::release_for_start(&node.config).await;
-    let started = start_shards(node, coordinator, from_cores, pd).await;
+    let started = start_shards(node, coordinator, from_cores, inventory, pd).await;
     if is_disk_full {
         reserve_files::restore_after_start(&node.config).await;
     }
@@ -177,12 +193,11 @@ async fn start_shards(
     node: &Arc<Node>,
     coordinator: &Rc<Coordinator>,
     from_cores: &mut MailboxReceiver<FromCore>,
+    inventory: &mut Inventory,
     pd: PdClient,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let (ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
-    if ident.is_upgraded() {
-        coordinator.addresses.exclude_old_releases();
-    }
+    let (mut ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
+    coordinator.addresses.exclude_below(ident.level());
     coordinator.attach_pd(pd);
     let shared = Arc::new(NodeShared {
         cluster: ident.cluster_id.into(),
@@ -204,11 +219,12 @@ async fn start_shards(
     shared.resources.disk_budget.set_limit(node.config.shard.background_bytes_per_second);
     shared.resources.overload.set_target(node.config.shard.latency_target);
     shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);
-    send_to_cores(node, || ToCore::Open { shared: shared.clone(), shards: ident.shards, ident: ident.clone() }).await?;
+    let logs = inventory.log_configs(&node.config.log);
+    send_to_cores(node, || ToCore::Open { shared: shared.clone(), logs: logs.clone(), ident: ident.clone() }).await?;
     let mut claims: Vec<Claim> = Vec::new();
     let mut all_tombstones = Tombstones::new();
     let mut all_lost = Vec::new();
-    let mut shards: BTreeSet<ShardId> = (0..ident.shards).map(ShardId).collect();
+    let mut shards: BTreeSet<ShardId> = (0..logs.len() as u32).map(ShardId).collect();
     for _ in &node.to_cores {
         let Some(FromCore::Opened { claims: core_claims, tombstones, corrupt, lost }) = from_cores.recv().await else {
             return Err(NodeError::Stopped);
@@ -218,6 +234,7 @@ async fn start_shards(
         merge_tombstones(&mut all_tombstones, &tombstones);
         shards.retain(|shard| !corrupt.contains(shard));
     }
+    inventory.commit(node, &mut ident).await?;
     // Accepting the loss of a corrupt log needs the other shards as they are.
     let kept = ShardId(if shards.len() == ident.shards as usize { node.mailboxes.len() as u32 } else { ident.shards });
     let shard_cores = shards.range(..kept).map(|shard| (*shard, core_of(*shard, node.mailboxes.len())));

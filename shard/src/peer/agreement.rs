@@ -141,10 +141,13 @@ impl PeerState {
 
     /// Appends a [`HeartbeatContext`] to the `extra_ctx` of a message of this `kind`, if it needs one.
     pub(super) fn with_heartbeat_context(&self, ctx: &ShardContext, kind: MessageType, context: Bytes) -> Bytes {
-        let may_ask = || kind == MessageType::MsgHeartbeatResponse && ctx.resources.version_gate.is_open();
+        let may_ask =
+            || kind == MessageType::MsgHeartbeatResponse && ctx.resources.version_gate.may_send(proto::Level::V0_3);
         let write_rate = ctx.follower_limits.requested().filter(|_| may_ask());
         let offers = match kind {
-            MessageType::MsgHeartbeat if ctx.resources.version_gate.is_open() && self.raft.is_leader() => {
+            MessageType::MsgHeartbeat
+                if ctx.resources.version_gate.may_send(proto::Level::V0_3) && self.raft.is_leader() =>
+            {
                 Some(self.hibernation.is_offering && self.can_serve() && self.is_quiescent())
             }
             MessageType::MsgHeartbeatResponse if self.hibernation.offer.is_some() => Some(false),

@@ -176,7 +176,7 @@ impl PeerState {
     fn is_calm(&self, ctx: &ShardContext) -> bool {
         self.hibernation.calm_ticks >= IDLE_TIMEOUTS * ctx.config.raft.election_ticks
             && self.meta.region.peers.len() > 1
-            && ctx.resources.version_gate.is_open()
+            && ctx.resources.version_gate.may_send(proto::Level::V0_3)
     }
 
     /// Returns whether the write that has just woken this leader is in flight. A heartbeat could not commit it yet.

@@ -53,7 +53,7 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let is_slow = ctx.resources.liveness.record_log_writes(shard.stall.writes.take(), &ctx.config, executor::now());
     ctx.resources.is_log_slow.store(is_slow, Ordering::Relaxed);
     let pace = shard.needs_ticks().then_some(skipped_ticks);
-    let clocks = ctx.resources.version_gate.is_open().then(executor::clocks);
+    let clocks = ctx.resources.version_gate.may_send(proto::Level::V0_3).then(executor::clocks);
     let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), pace, &ctx.config, (executor::now(), clocks));
     for (store, beacon) in tick.beacons {
         ctx.transport.send_raft(store, RaftMessage { disk_usage: ctx.disk().to_wire() as i32, ..beacon });

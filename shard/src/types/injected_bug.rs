@@ -27,6 +27,8 @@ pub enum InjectedBug {
     DelayedEntriesOvertaken,
     /// A removed shard takes its tombstones along.
     RemovedShardLosesTombstones,
+    /// A start creates the missing parts of a shard anew.
+    LostShardTakenAsNew,
     /// A lease counts from the arrival of the beacon that confirms its promises.
     PromiseStartsAtResponse,
     /// The promise of one follower supports a lease.

@@ -21,7 +21,7 @@ impl KeyLimit {
         if size > configured {
             return Err(format!("max key size exceeded, size: {size}, limit: {configured}"));
         }
-        if size > Self::DEFAULT_BYTES && !gate.is_open() {
+        if size > Self::DEFAULT_BYTES && !gate.may_send(proto::Level::V0_3) {
             let limit = Self::DEFAULT_BYTES;
             return Err(format!("max key size exceeded, size: {size}, limit: {limit} until all stores are upgraded"));
         }
@@ -38,9 +38,11 @@ mod tests {
     #[test]
     fn a_raised_limit_applies_once_no_old_store_is_left() {
         let gate = VersionGate::default();
+        gate.finalize(proto::Level::V0_3);
         let accepted = || [8192, 8193, 9001].map(|size| KeyLimit::check(&gate, size, 9000).is_ok());
         assert_eq!(accepted(), [true, false, false]);
-        let mut stores = [metapb::Store { git_hash: "new".into(), ..Default::default() }, metapb::Store::default()];
+        let mut stores =
+            [metapb::Store { git_hash: "basalt-0.3.0".into(), ..Default::default() }, metapb::Store::default()];
         for (state, applies) in [(metapb::StoreState::Tombstone, true), (metapb::StoreState::Offline, false)] {
             stores[1].set_state(state);
             gate.observe_stores(&stores);

@@ -1,44 +1,50 @@
-//! The cluster-wide gate for the messages and data that release 0.2.0 does not understand.
+//! The cluster-wide gate for the messages and data that older releases do not understand.
+//!
+//! A new message checks [`VersionGate::may_send`] with the level of its release, and a new stored format checks
+//! [`VersionGate::may_store`]. Receivers and readers check nothing.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use proto::metapb;
+use proto::{ClusterLevels, Level, metapb};
 
-/// Open while no store runs release 0.2.0 or an earlier one. A store that is down counts until it is removed.
+/// The levels that a node may use.
 ///
 /// Each node follows PD's list of stores by itself, so nodes may disagree for a while. Basalt's PD then refuses old
 /// stores, but with another PD the gate can close again. No gated protocol may therefore depend on it for its safety.
 #[derive(Default)]
 pub struct VersionGate {
-    is_open: AtomicBool,
-    is_directory_upgraded: AtomicBool,
+    supported: AtomicU32,
+    finalized: AtomicU32,
+    of_directories: AtomicU32,
 }
 
 impl VersionGate {
-    /// Takes the list of all stores. Releases up to 0.2.0 register no `git_hash`.
+    /// Takes the list of all stores.
     pub fn observe_stores(&self, stores: &[metapb::Store]) {
-        let is_old =
-            |store: &&metapb::Store| store.git_hash.is_empty() && store.state() != metapb::StoreState::Tombstone;
-        let old_store = stores.iter().find(is_old).map(|store| store.id);
-        let is_open = old_store.is_none();
-        if self.is_open.swap(is_open, Ordering::Relaxed) != is_open {
-            tracing::info!(is_open, old_store, "the version gate has changed");
+        let Level(level) = ClusterLevels::of(stores).supported;
+        if self.supported.swap(level, Relaxed) != level {
+            tracing::info!(level, "the level that all stores support has changed");
         }
     }
 
-    /// Returns whether all stores are upgraded.
-    pub fn is_open(&self) -> bool {
-        self.is_open.load(Ordering::Relaxed)
+    /// Records that the cluster will not go back to a release below `level`.
+    pub fn finalize(&self, level: Level) {
+        self.finalized.fetch_max(level.0, Relaxed);
     }
 
-    /// Records that old releases refuse the data directories of all stores.
-    pub fn record_directory_upgrade(&self) {
-        self.is_directory_upgraded.store(true, Ordering::Relaxed);
+    /// Records that the releases below `level` refuse the data directories of all stores.
+    pub fn record_directories(&self, level: Level) {
+        self.of_directories.fetch_max(level.0, Relaxed);
     }
 
-    /// Returns whether new write records may have inline values, which old releases cannot read.
-    pub fn allows_inline_values(&self) -> bool {
-        self.is_open() && self.is_directory_upgraded.load(Ordering::Relaxed)
+    /// Returns whether the node may send the messages of `level`.
+    pub fn may_send(&self, level: Level) -> bool {
+        level.0 <= self.supported.load(Relaxed).min(self.finalized.load(Relaxed))
+    }
+
+    /// Returns whether the node may write the formats of `level`, including Raft entries.
+    pub fn may_store(&self, level: Level) -> bool {
+        self.may_send(level) && level.0 <= self.of_directories.load(Relaxed)
     }
 }
 
@@ -47,14 +53,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn inline_values_need_new_stores_and_an_upgraded_directory() {
+    fn a_level_needs_new_stores_and_a_finalization_and_its_formats_need_all_directories() {
         let gate = VersionGate::default();
-        let stores = [metapb::Store { git_hash: "new".into(), ..Default::default() }, metapb::Store::default()];
+        let allowed = |level| (gate.may_send(level), gate.may_store(level));
+        let stores = ["basalt-0.4.0+level.2.3+format.2", "basalt-0.3.0+format.2", "a1b2"]
+            .map(|git_hash| metapb::Store { git_hash: git_hash.into(), ..Default::default() });
         gate.observe_stores(&stores[..1]);
-        assert!(!gate.allows_inline_values());
-        gate.record_directory_upgrade();
-        assert!(gate.allows_inline_values());
+        assert_eq!(allowed(Level::V0_4), (false, false));
+        gate.finalize(Level::V0_4);
+        assert_eq!(allowed(Level::V0_4), (true, false));
+        gate.record_directories(Level::V0_4);
+        assert_eq!(allowed(Level::V0_4), (true, true));
+        gate.observe_stores(&stores[..2]);
+        assert_eq!([Level::V0_3, Level::V0_4].map(allowed), [(true, true), (false, false)]);
         gate.observe_stores(&stores);
-        assert!(!gate.allows_inline_values());
+        assert_eq!(allowed(Level::V0_3), (false, false));
     }
 }

@@ -89,9 +89,10 @@ impl NodeDisks {
         (store != 0).then(|| NodeView { store: StoreId(store), engines: self.engines.current() })
     }
 
-    /// Returns whether `needle` would survive a power failure.
+    /// Returns whether `needle` would survive a power failure. Files that are about to return may have it.
     fn is_durable(&self, needle: &[u8]) -> bool {
-        self.engines.has_durable_value(needle)
+        self.engines.has_detached_files()
+            || self.engines.has_durable_value(needle)
             || self.disk.contains_durable(needle)
             || self.keys.has_durable_record(&self.disk, needle)
     }

@@ -33,6 +33,9 @@ struct SourceState {
     ttl: Option<TtlFilter>,
     /// That of the current process, whose clock it depends on.
     disk_budget: Arc<DiskBudget>,
+    has_detached_files: bool,
+    /// The engines are new at each start, and count as ones that were never flushed.
+    is_volatile: bool,
 }
 
 impl SimEngineSource {
@@ -68,6 +71,21 @@ impl SimEngineSource {
         let open = self.with(|state| std::mem::take(&mut state.open));
         open.values().for_each(SimEngine::kill);
         self.with(|state| state.disk_budget = Arc::default());
+    }
+
+    /// Takes the engine of a stopped node's `shard` away, and returns a function that puts it back.
+    pub(super) fn detach(&self, shard: ShardId) -> Box<dyn FnOnce()> {
+        let (source, disk) = (self.clone(), self.with(|state| state.disks.remove_entry(&shard)));
+        Box::new(move || source.with(|state| state.disks.extend(disk)))
+    }
+
+    /// Records whether a part of the node's data directory is away for now.
+    pub(super) fn set_detached_files(&self, has_any: bool) {
+        self.with(|state| state.has_detached_files = has_any);
+    }
+
+    pub(super) fn has_detached_files(&self) -> bool {
+        self.with(|state| state.has_detached_files)
     }
 
     /// Makes one write in `one_in` hit a background error.
@@ -128,7 +146,9 @@ impl SimEngineSource {
 /// Starts a storage node without faults, for tests that set up their own cluster.
 pub fn start_fault_free_node(sim: &Sim, machine: SimNode, config: NodeConfig) {
     let cores = config.cores;
-    let node = Node::new(config, Arc::new(SimEngineSource::default()), |_| {});
+    let engines = SimEngineSource::default();
+    engines.with(|state| state.is_volatile = true);
+    let node = Node::new(config, Arc::new(engines), |_| {});
     sim.start(machine, cores, move |core| run_core(node.clone(), core));
 }
 
@@ -149,6 +169,10 @@ impl EngineSource for SimEngineSource {
 
     fn disk_budget(&self) -> Arc<DiskBudget> {
         self.with(|state| state.disk_budget.clone())
+    }
+
+    fn generation(&self, shard: ShardId, _dir: &Path) -> std::io::Result<u64> {
+        Ok(self.with(|state| state.is_volatile || state.disks.contains_key(&shard)).into())
     }
 
     fn on_removal(&self, shard: ShardId) {

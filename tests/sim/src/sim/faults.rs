@@ -44,6 +44,10 @@ pub enum Fault {
     EngineError,
     /// Blocks of a node's Raft log are corrupted while the node is down. See `log_corruption.rs`.
     LogCorruption,
+    /// A node restarts without a part of its data directory. See `lost_files.rs` for this and the next fault.
+    LostFiles,
+    /// A node crashes several times during its start, which may be creating shards.
+    InterruptedStarts,
     /// Clients cannot reach a node.
     Unreachable,
     /// A node is partitioned from one other node, all others or PD, in one direction or both.
@@ -104,7 +108,7 @@ const fn weights(fault: Fault, [any, leaders, crashes, membership]: [u64; 4]) ->
     FaultWeights { fault, any, leaders, crashes, membership, needs_several_nodes: !suits_one_node }
 }
 
-const WEIGHTS: [FaultWeights; 35] = [
+const WEIGHTS: [FaultWeights; 37] = [
     weights(Fault::Kill, [5, 1, 8, 4]),
     weights(Fault::KillMany, [2, 0, 8, 2]),
     weights(Fault::Stop, [1, 1, 1, 1]),
@@ -116,6 +120,8 @@ const WEIGHTS: [FaultWeights; 35] = [
     weights(Fault::FailingSyncs, [1, 0, 2, 0]),
     weights(Fault::EngineError, [1, 0, 2, 0]),
     weights(Fault::LogCorruption, [1, 0, 2, 2]),
+    weights(Fault::LostFiles, [2, 0, 2, 1]),
+    weights(Fault::InterruptedStarts, [1, 0, 2, 0]),
     weights(Fault::Unreachable, [1, 0, 0, 0]),
     weights(Fault::Partition, [3, 6, 0, 4]),
     weights(Fault::Flapping, [1, 1, 0, 1]),
@@ -250,6 +256,8 @@ impl Cluster {
                 self.restart_node(index);
             }
             Fault::LogCorruption => self.corrupt_log(index),
+            Fault::LostFiles => self.lose_files(index),
+            Fault::InterruptedStarts => self.interrupt_starts(index),
             Fault::Unreachable => {
                 self.sim.partition(self.client, node);
                 self.wait_ms(100, 5000);

@@ -32,7 +32,7 @@ pub fn plan(bug: InjectedBug) -> Plan {
         | Bug::NoLatches
         | Bug::MigrateWithoutRecord => (1, Focus::Crashes),
         Bug::LinkedSstsNotCompared => (1, Focus::Crashes),
-        Bug::UnloggedApplyNotMarked => (3, Focus::Crashes),
+        Bug::UnloggedApplyNotMarked | Bug::LostShardTakenAsNew => (3, Focus::Crashes),
         Bug::RemovedShardLosesTombstones => (4, Focus::Membership),
         Bug::PromiseStartsAtResponse => (3, Focus::Leaders),
         Bug::PromisesWithoutQuorum => (5, Focus::Leaders),
@@ -105,6 +105,7 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
         InjectedBug::UnloggedApplyNotMarked => Some(Fault::KillSlowLeader),
         InjectedBug::RemovedShardLosesTombstones => Some(Fault::Kill),
         InjectedBug::LeaseStartsAtResponse | InjectedBug::PromiseStartsAtResponse => Some(Fault::DelayedResponses),
+        InjectedBug::LostShardTakenAsNew => Some(Fault::LostFiles),
         InjectedBug::TransferKeepsLease => Some(Fault::TransferOverSlowLink),
         InjectedBug::UndecidedWriteRetried => Some(Fault::FrozenFollowers),
         _ => None,

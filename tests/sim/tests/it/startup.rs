@@ -45,6 +45,10 @@ impl EngineSource for Engines {
         }
         Ok(engine.into())
     }
+
+    fn generation(&self, _: ShardId, _: &Path) -> std::io::Result<u64> {
+        Ok(1)
+    }
 }
 
 /// A node with two shards, and its PD.

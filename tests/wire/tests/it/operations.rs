@@ -226,7 +226,7 @@ fn wiped_data_dir_can_join_only_as_a_new_store() {
     // A store that kept its identity but lost its shards could vote twice in a term.
     std::fs::remove_dir_all(dir.join("shard-000")).expect("the path exists");
     assert!(!cluster.try_launch(2), "a store without its shards must not start");
-    assert!(cluster.node_log(2).contains("lacks the shards of store"), "{}", cluster.node_log(2));
+    assert!(cluster.node_log(2).contains("shard-000 is missing or empty"), "{}", cluster.node_log(2));
 
     // With an empty directory, the node is a new store whose address is still registered to the old one.
     std::fs::remove_dir_all(&dir).expect("the path exists");

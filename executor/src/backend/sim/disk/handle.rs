@@ -95,6 +95,22 @@ impl SimDisk {
         file.map(|file| file.borrow_mut().corrupt(offset, bytes)).is_ok()
     }
 
+    /// Takes a file or a directory tree away, like a volume that is not mounted, and returns a function that puts it
+    /// back. Call both while the node has no power.
+    pub fn detach(&self, path: &Path) -> Box<dyn FnOnce()> {
+        let (path, node) = (super::normalize(path), self.node.clone());
+        let mut disk = self.node.disk.borrow_mut();
+        let mut detached = disk.names.clone();
+        detached.retain(|name, _| name.starts_with(&path));
+        disk.names.retain(|name, _| !name.starts_with(&path));
+        disk.durable_names.retain(|name, _| !name.starts_with(&path));
+        Box::new(move || {
+            let mut disk = node.disk.borrow_mut();
+            disk.durable_names.extend(detached.clone());
+            disk.names.extend(detached);
+        })
+    }
+
     /// Returns the disk's counters.
     pub fn counters(&self) -> DiskCounters {
         self.node.disk.borrow().counters

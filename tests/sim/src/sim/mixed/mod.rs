@@ -17,6 +17,7 @@ mod rounds;
 mod settings;
 mod setup;
 mod silent_round;
+mod upgrade;
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -16,7 +16,9 @@ impl Cluster {
                 self.sim.delay_background_tasks(node.sim, self.prng.range(3, 30), longest);
             }
         }
+        let mut level = self.first_level();
         for fault in rounds {
+            self.advance_upgrade(&mut level);
             if self.plan.has(Feature::WideArea) {
                 self.set_wide_area_links();
             }
@@ -24,6 +26,7 @@ impl Cluster {
             self.run_round(*fault);
         }
         self.wait_ms(0, 1000);
+        self.advance_upgrade(&mut level);
     }
 
     fn run_round(&mut self, fault: Option<Fault>) {

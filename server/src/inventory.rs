@@ -1,0 +1,177 @@
+//! Checks that the data directory still has every shard that it once had, and is not older.
+//!
+//! ```text
+//!  check the counted shards ─▶ open them, create the others ─▶ count all in node.json ─▶ serve
+//! ```
+//!
+//! A shard gets no peer before it is counted. So an uncounted shard can always be created, also after a crash, and a
+//! counted one never is. `node.json` also has a *mark* for each shard: how far its engine and its log have come. A mark
+//! is saved after the state that it describes is durable, so files that are behind it have lost something.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use base::ShardId;
+use executor::Class;
+use raftlog::LogConfig;
+use shard::InjectedBug;
+
+use crate::ident::ShardMark;
+use crate::{EngineSource, Node, NodeError, NodeIdent, shard_dir};
+
+/// How often changed marks are saved. After a crash, they reveal no loss of the log blocks of this last period.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a stop waits for a stalled disk to save them.
+const STOP_WAIT: Duration = Duration::from_secs(1);
+const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
+
+/// The shards of this start, and their current marks.
+#[derive(Clone)]
+pub(crate) struct Inventory {
+    /// Empty until the shards are open.
+    engines: Vec<u64>,
+    /// The logs raise these.
+    logs: Vec<Arc<AtomicU64>>,
+}
+
+impl Inventory {
+    /// Checks a locked data directory, and adds the shards to create. Changes no file.
+    pub(crate) async fn take(node: &Node) -> Result<Inventory, NodeError> {
+        let data_dir = &node.config.data_dir;
+        let ident = NodeIdent::load(data_dir).await?;
+        let marks = match &ident {
+            None => check_unused(data_dir).await.map(|()| Vec::new())?,
+            Some(ident) if node.config.shard.is_injected(InjectedBug::LostShardTakenAsNew) => {
+                vec![ShardMark::default(); ident.shards as usize]
+            }
+            Some(ident) => check_shards(data_dir, ident, &node.source).await?,
+        };
+        // An interrupted start with more cores may have left shards, which are then drained like any others.
+        let mut count = marks.len().max(node.mailboxes.len());
+        let is_removing = ident.is_some_and(|ident| ident.removing);
+        while !is_removing && has_shard(&shard_dir(data_dir, ShardId(count as u32))).await? {
+            count += 1;
+        }
+        let logs = (0..count).map(|shard| Arc::new(AtomicU64::new(marks.get(shard).map_or(0, |mark| mark.log))));
+        Ok(Inventory { engines: Vec::new(), logs: logs.collect() })
+    }
+
+    /// Returns the configuration of each shard's log.
+    pub(crate) fn log_configs(&self, common: &LogConfig) -> Vec<LogConfig> {
+        self.logs.iter().map(|mark| LogConfig { mark: Some(mark.clone()), ..common.clone() }).collect()
+    }
+
+    /// Counts all shards in `node.json` and in `ident`. Call it when they are open, and before they serve.
+    pub(crate) async fn commit(&mut self, node: &Node, ident: &mut NodeIdent) -> Result<(), NodeError> {
+        let count = self.logs.len() as u32;
+        for shard in (0..count).map(ShardId) {
+            self.engines.push(generation(&node.config.data_dir, shard, &node.source).await?);
+        }
+        if count == ident.shards {
+            // A full disk must not prevent this start.
+            self.save(node).await;
+            return Ok(());
+        }
+        loop {
+            let marks = self.marks();
+            let add = move |ident: &mut NodeIdent| (ident.shards, ident.marks, ident.removing) = (count, marks, false);
+            match node.ident_file.update(add).await {
+                Err(NodeError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
+                    tracing::warn!("waiting for disk space to start; free some outside the data directory");
+                    executor::sleep(FULL_DISK_PAUSE).await;
+                }
+                updated => return updated.map(|updated| *ident = updated),
+            }
+        }
+    }
+
+    /// Saves the marks whenever they have changed, until it is cancelled.
+    pub(crate) async fn keep_saved(self, node: Arc<Node>) {
+        let mut saved = Vec::new();
+        loop {
+            executor::sleep(SAVE_INTERVAL).await;
+            let marks = self.marks();
+            if marks != saved && self.save(&node).await {
+                saved = marks;
+            }
+        }
+    }
+
+    /// Saves the marks of a node that is stopping.
+    pub(crate) async fn close(&self, node: &Node) {
+        let _ = executor::timeout(STOP_WAIT, self.save(node)).await;
+    }
+
+    fn marks(&self) -> Vec<ShardMark> {
+        let shards = self.engines.iter().zip(&self.logs);
+        shards.map(|(engine, log)| ShardMark { engine: *engine, log: log.load(Ordering::Relaxed) }).collect()
+    }
+
+    /// Returns whether it has succeeded. The earlier marks stay true.
+    async fn save(&self, node: &Node) -> bool {
+        let marks = self.marks();
+        let saved = node.ident_file.update(move |ident| ident.marks = marks).await;
+        saved.inspect_err(|error| tracing::warn!(%error, "failed to save the shards' marks; retrying later")).is_ok()
+    }
+}
+
+/// Checks the counted shards before they are opened: RocksDB would delete the SSTs that an older or a new manifest
+/// lacks. Returns the marks, since only a log itself can check its own.
+pub(crate) async fn check_shards(
+    data_dir: &Path,
+    ident: &NodeIdent,
+    source: &Arc<dyn EngineSource>,
+) -> Result<Vec<ShardMark>, NodeError> {
+    let mut marks = Vec::new();
+    for shard in (0..ident.shards).map(ShardId) {
+        let (dir, mark) = (shard_dir(data_dir, shard), ident.mark(shard));
+        for path in [dir.clone(), dir.join("log")] {
+            if mark.log > 0 && list(&path).await?.is_empty() {
+                return Err(NodeError::Missing { path });
+            }
+        }
+        match generation(data_dir, shard, source).await? {
+            found if found >= mark.engine => marks.push(mark),
+            0 => return Err(NodeError::Missing { path: dir.join("engine/CURRENT") }),
+            _ => return Err(NodeError::Outdated { path: dir.join("engine") }),
+        }
+    }
+    Ok(marks)
+}
+
+/// Checks that a directory without `node.json` has no shard. It may have mount points for them.
+async fn check_unused(data_dir: &Path) -> Result<(), NodeError> {
+    for name in list(data_dir).await? {
+        if name.starts_with("shard-") && has_shard(&data_dir.join(name)).await? {
+            return Err(NodeError::Missing { path: data_dir.join("node.json") });
+        }
+    }
+    Ok(())
+}
+
+async fn has_shard(dir: &Path) -> Result<bool, NodeError> {
+    let has_files =
+        async |part: &str| list(&dir.join(part)).await.map(|names| names.iter().any(|name| name != "lost+found"));
+    Ok(has_files("log").await? || has_files("engine").await?)
+}
+
+/// Returns no names if `dir` is not a directory.
+async fn list(dir: &Path) -> Result<Vec<String>, NodeError> {
+    match executor::fs::read_dir(dir).await {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(Vec::new()),
+        names => names.map_err(|source| unreadable(dir, source)),
+    }
+}
+
+async fn generation(data_dir: &Path, shard: ShardId, source: &Arc<dyn EngineSource>) -> Result<u64, NodeError> {
+    let (source, dir) = (source.clone(), shard_dir(data_dir, shard).join("engine"));
+    let read = move || source.generation(shard, &dir).map_err(|source| unreadable(&dir, source));
+    executor::blocking(Class::Background, read).await
+}
+
+fn unreadable(dir: &Path, source: io::Error) -> NodeError {
+    NodeError::Io { what: format!("failed to read {}", dir.display()), source }
+}
