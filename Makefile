@@ -185,7 +185,7 @@ headline: build
 ## WHAT=hotspot puts all load on one small range; its NUMBER is split.qps-threshold.
 ## WHAT=pd-regions loads three PD members with the heartbeats of NUMBER regions.
 ## WHAT=sites, site-loss, catch-up and distant-cores run over delayed links, and need root.
-## WHAT=upgrade replaces BASELINE=old/basalt by this build under load, and turns back once before the last node.
+## WHAT=upgrade replaces BASELINE=old/basalt by this build under load, goes back, upgrades again and finalizes.
 measure:
 	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
 	$(TARGET)/release/examples/measure $(WHAT) $(or $(NUMBER),$(BASELINE))

@@ -1,13 +1,31 @@
 //! `ctl stores` and `ctl regions`.
 
 use anyhow::Result;
-use proto::pdpb;
+use proto::{ClusterLevels, Release, metapb, pdpb};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, rpc_context};
 use super::console::Console;
 use super::output::{Format, display, items, table};
 use super::pd_api::get;
+
+/// Adds the release and the levels to PD's JSON of each store. Returns the levels of the cluster.
+pub(super) fn add_releases(stores: &mut [Value]) -> ClusterLevels {
+    let registration = |store: &Value| metapb::Store {
+        git_hash: store["git_hash"].as_str().unwrap_or_default().into(),
+        state: store["state"].as_i64().and_then(|state| state.try_into().ok()).unwrap_or_default(),
+        ..Default::default()
+    };
+    let registrations: Vec<metapb::Store> = stores.iter().map(registration).collect();
+    let levels = ClusterLevels::of(&registrations);
+    for (store, release) in stores.iter_mut().zip(registrations.iter().map(Release::of)) {
+        store["release"] = json!(release.name);
+        store["level"] = json!(release.level);
+        store["supported_level"] = json!(release.supported);
+        store["can_go_back_to"] = json!(release.can_go_back_to(levels.highest));
+    }
+    levels
+}
 
 impl Cluster {
     /// Returns PD's description of each store, including tombstones, in order of ID. Only the HTTP API tells whether a
@@ -20,10 +38,15 @@ impl Cluster {
     }
 
     pub(super) async fn stores(&self, console: &Console) -> Result<()> {
-        let stores: Vec<Value> = self.all_stores().await?.iter().map(|item| item["store"].clone()).collect();
-        let fields = ["id", "address", "status_address", "version", "state_name"];
-        let rows = stores.iter().map(|store| fields.map(|name| display(&store[name])).to_vec());
-        let text = table(&["id", "address", "status", "version", "state"], rows);
+        let mut stores: Vec<Value> = self.all_stores().await?.iter().map(|item| item["store"].clone()).collect();
+        add_releases(&mut stores);
+        let fields = ["id", "address", "status_address", "version", "state_name", "release"];
+        let row = |store: &Value| {
+            let back = store["can_go_back_to"].as_str().map_or_else(|| "no".into(), |release| format!("to {release}"));
+            fields.iter().map(|name| display(&store[name])).chain([back]).collect()
+        };
+        let text =
+            table(&["id", "address", "status", "version", "state", "release", "can go back"], stores.iter().map(row));
         console.result(&stores.into(), &text)
     }
 

@@ -23,6 +23,7 @@ mod recover_pd;
 mod region;
 mod rules;
 mod unsafe_recovery;
+mod upgrade;
 
 use anyhow::{Result, anyhow, ensure};
 use clap::Subcommand;
@@ -70,8 +71,13 @@ pub struct CtlArgs {
 enum CtlCommand {
     /// Check PD's members, the stores and the regions. Names what is wrong, and then fails.
     Health,
-    /// List the stores with their addresses, version and state, including tombstones. `store` shows their load.
+    /// List the stores with their addresses, state and release, including tombstones. `store` shows their load.
     Stores,
+    /// Show, hold and finalize an upgrade. Shows it by default.
+    Upgrade {
+        #[command(subcommand)]
+        command: Option<upgrade::UpgradeCommand>,
+    },
     /// Show the encryption method of each store and PD member, and how much of its data is still plain text.
     Encryption,
     /// List the regions in key order.
@@ -165,6 +171,9 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::CheckLog(args) => check_log::run(args, connect, console).await,
         CtlCommand::Health => health::run(connect().await, console).await,
         CtlCommand::Stores => connect().await?.stores(console).await,
+        CtlCommand::Upgrade { command } => {
+            Box::pin(upgrade::run(command.unwrap_or(upgrade::UpgradeCommand::Status), &connect().await?, console)).await
+        }
         CtlCommand::Encryption => encryption::run(&connect().await?, console).await,
         CtlCommand::Regions { limit } => connect().await?.regions(limit, console).await,
         CtlCommand::Key(command) => Box::pin(keys::run(command, &args.keys, &connect().await?, console)).await,

@@ -14,6 +14,7 @@ from client.process import binary, stopped
 READ_ONLY = [
     "health",
     "stores",
+    "upgrade status",
     "regions",
     "scan",
     "keyspace",

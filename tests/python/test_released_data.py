@@ -34,7 +34,7 @@ def ask(cluster, key: bytes, request):
 
 
 @pytest.mark.parametrize("mode", CONFIGS)
-@pytest.mark.parametrize("release", ["42881df", "0f390f4"])
+@pytest.mark.parametrize("release", ["42881df", "0f390f4", "76bcde4"])
 def test_released_data_opens(folder, start, release, mode):
     name = f"{release}-{mode}"
     data = folder / name / "data"

@@ -1,5 +1,5 @@
 //! A rolling upgrade of three PD members and three nodes from another build, under the load of a stock client.
-//! A first attempt turns back before the last node.
+//! A first attempt turns back after the last node. The second is finalized.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -20,7 +20,7 @@ const PROBES: usize = 12;
 /// The processes that a step restarts.
 enum Part {
     Pd,
-    Nodes(usize),
+    Nodes,
 }
 
 /// Points the link that all processes start through at a build.
@@ -88,17 +88,18 @@ pub(crate) fn run(old: &Path) {
         let upgrade = async {
             report("before".into()).await;
             let new = binary();
+            block_in_place(|| cluster.ctl(&["upgrade", "hold"]));
             for (name, build, part) in [
                 ("upgrade", new.as_path(), Part::Pd),
-                ("upgrade", &new, Part::Nodes(2)),
-                ("rollback", old, Part::Nodes(2)),
+                ("upgrade", &new, Part::Nodes),
+                ("rollback", old, Part::Nodes),
                 ("rollback", old, Part::Pd),
                 ("upgrade", &new, Part::Pd),
-                ("upgrade", &new, Part::Nodes(3)),
+                ("upgrade", &new, Part::Nodes),
             ] {
                 install(&link, build);
-                if let Part::Nodes(count) = part {
-                    for node in 0..count {
+                if matches!(part, Part::Nodes) {
+                    for node in 0..3 {
                         block_in_place(|| restart_without_leaders(&mut cluster, &addresses, node));
                         report(format!("{name} of node {node}")).await;
                     }
@@ -114,6 +115,8 @@ pub(crate) fn run(old: &Path) {
                     report(format!("{name} of PD member {member}")).await;
                 }
             }
+            block_in_place(|| cluster.ctl(&["upgrade", "finalize"]));
+            report("finalization".into()).await;
         };
         let stats =
             pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::LeaveLocks, async |_| upgrade.await)
