@@ -10,7 +10,7 @@ import pytest
 
 from client.answers import is_empty, lock_of, records
 from client.backups import ask
-from client.calls import commit, get, prewrite, put
+from client.calls import commit, get, pessimistic_lock, prewrite, put, scan_lock
 from client.cluster import CALL_SECONDS
 from client.codec import encoded
 from client.ctl import Ctl
@@ -117,6 +117,19 @@ def test_a_running_transaction_holds_only_its_keyspace_and_commits(cluster, key)
     assert versions(cluster, BANK + key) == 2
     finish(cluster, start, BANK + key + b"slow")
     wait_for_gc(cluster, BANK + key)
+
+
+def test_locks_that_fill_several_pages_are_resolved(cluster, key):
+    client, shared, first = cluster.client(SHOP), SHOP + key, cluster.timestamps(301)
+    for start in range(first, first + 300):
+        request = pessimistic_lock(start, start, shared, primary=shared + b"p", lock_ttl=1)
+        request.mutations[0].op = kv.SharedPessimisticLock
+        assert not client.ask(request).errors
+    assert is_empty(client.ask(prewrite(first + 300, *(put(shared + b"%d" % n) for n in range(600)), lock_ttl=1)))
+    write(cluster, shared + b"z")
+    collect(cluster)
+    wait_for_gc(cluster, shared + b"z")
+    assert not client.ask(scan_lock(first + 300, shared, shared + b"z")).locks
 
 
 @pytest.mark.parametrize(("last", "is_committed"), [(b"c", False), (b"c", True), (b"a", False)])
