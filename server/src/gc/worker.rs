@@ -78,7 +78,7 @@ async fn round(node: &Node, host: &CoreHost, pd: &PdClient) -> Result<(), PdClie
     // Wait until clients have seen the new txn safe point.
     executor::sleep(CLIENT_CACHE_TTL.min(life_time / 10)).await;
     let cleared = Box::pin(clear(node, pd, &targets)).await?.cleared;
-    if !host.node.resources.version_gate.may_send(proto::Level::V0_3) {
+    if !host.node.resources.version_gate.may_send(proto::Level::V0_4) {
         // An older node would collect a held keyspace up to the cluster's safe point.
         let held = cleared.keyspaces.iter().filter(|(id, _)| !targets.keyspaces.contains_key(id));
         targets.cluster = held.map(|(_, ts)| *ts).fold(targets.cluster, u64::min);
