@@ -56,7 +56,7 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
             | "SuspendImportRPC",
         ) => TIDB,
         ("basalt.Restore", "CheckRaw" | "WriteRows") => ADMIN,
-        ("basalt.Replica", "Open" | "Barrier" | "Hash" | "Close") => ADMIN,
+        ("basalt.Replica", "Open" | "Barrier" | "Hash" | "Close" | "Reload") => ADMIN,
         ("basalt.Replica", "Rebuild") => ADMIN_CHANGE,
         ("basalt.ImportPeer", "Confirm" | "Discard" | "GiveUp") => NODE,
         ("deadlock.Deadlock", "Detect" | "GetWaitForEntries") => NODE,

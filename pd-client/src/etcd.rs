@@ -4,7 +4,9 @@ use bytes::Bytes;
 use net::Channel;
 use proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use proto::etcdserverpb::request_op::Request;
-use proto::etcdserverpb::{Compare, DeleteRangeRequest, KvClient, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, KvClient, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+};
 use proto::mvccpb::KeyValue;
 use proto::rpc::{CallContext, Code, Status};
 
@@ -73,9 +75,13 @@ impl PdClient {
     /// the store report all its regions. With `keys_only`, the value is left out.
     pub async fn etcd_poll(&self, key: &'static str, keys_only: bool) -> Result<Option<KeyValue>, PdClientError> {
         let request = RangeRequest { key: key.into(), keys_only, ..Default::default() };
+        Ok(self.poll_range(&request).await?.kvs.pop())
+    }
+
+    pub(crate) async fn poll_range(&self, request: &RangeRequest) -> Result<RangeResponse, PdClientError> {
         let call = async {
             let etcd = KvClient::new(self.0.members.route().await?.channel.clone());
-            Ok(etcd.range(self.0.call_context(), &request).await?.kvs.pop())
+            Ok(etcd.range(self.0.call_context(), request).await?)
         };
         let timed_out = |_| Err(Status::deadline_exceeded("PD did not respond in time").into());
         executor::timeout(self.0.call_timeout(), call).await.unwrap_or_else(timed_out)

@@ -5,6 +5,7 @@
 //! - [`epoch`], [`split`], [`membership`], [`merge`] and [`flashback`] check commands and compute the new region
 //!   metadata. They are pure functions, because all replicas must get the same result.
 //! - [`unsafe_recovery`] computes the metadata of a region that is rebuilt without its quorum.
+//! - [`verdict`] says what may happen to replicas whose data differs.
 //! - [`state`] encodes the region state in the `raft` CF.
 //!
 //! Only this crate depends on raft-rs 0.7. Its messages come from the local `raft-proto` crate, which uses `Bytes`
@@ -30,6 +31,7 @@ pub mod split;
 pub mod state;
 pub mod unsafe_recovery;
 mod validate;
+pub mod verdict;
 
 pub use config::RaftConfig;
 pub use init::{InitError, PeerInit, RAFT_INIT_LOG_INDEX, RAFT_INIT_LOG_TERM, conf_state, initial_hard_state};

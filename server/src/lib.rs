@@ -52,7 +52,7 @@ mod survey;
 mod unsafe_recovery;
 mod upgrade;
 
-pub use compare::{CompareError, Comparer, RebuildError, Rebuilt, differences_found};
+pub use compare::{CompareError, Comparer, PreferError, RebuildError, Rebuilt, differences_found};
 pub use config::{
     BalanceConfig, ConfigSource, DEFAULT_MAILBOX_CAPACITY, DiskConfig, MemoryBudget, NodeConfig, shard_dir,
 };

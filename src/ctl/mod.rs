@@ -18,6 +18,7 @@ mod lists;
 mod notes;
 mod output;
 mod pd_api;
+mod prefer;
 mod rebuild;
 mod recover_pd;
 mod region;
@@ -109,6 +110,8 @@ enum CtlCommand {
     Consistency(ConsistencyArgs),
     /// Replace the data of a replica that differs from the others. Refuses if it may be the last good copy.
     RebuildReplica(rebuild::RebuildArgs),
+    /// Have a region whose replicas differ serve the data of one of them. Replaces no data.
+    PreferReplica(prefer::PreferArgs),
     /// Recover regions that have lost their quorum.
     #[command(subcommand)]
     Unsafe(unsafe_recovery::UnsafeCommand),
@@ -187,6 +190,7 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         }
         // `region` is `None` with `--all`.
         CtlCommand::Consistency(ConsistencyArgs { region, .. }) => connect().await?.consistency(region, console).await,
+        CtlCommand::PreferReplica(args) => Box::pin(prefer::run(args, &connect().await?, console)).await,
         CtlCommand::RebuildReplica(args) => Box::pin(rebuild::run(args, &connect().await?, console)).await,
         CtlCommand::Completions { shell } => completions(shell, command_line(), console),
     }

@@ -27,7 +27,9 @@ pub(super) async fn run(args: RebuildArgs, cluster: &Cluster, console: &Console)
     let Rebuilt { was_replaced, remaining } =
         rebuilt.with_context(|| format!("failed to rebuild region {region} on store {store}"))?;
     let outcome = if was_replaced { "was rebuilt" } else { "needs no rebuild" };
-    let others = remaining.as_ref().map_or_else(|| "all replicas are equal".to_owned(), ToString::to_string);
+    let others = remaining
+        .as_ref()
+        .map_or_else(|| "all replicas are equal".to_owned(), |found| format!("{found}; {}", found.advice()));
     let odd_stores = remaining.map(|difference| difference.odd_stores()).unwrap_or_default();
     let json = json!({ "region": region, "store": store, "rebuilt": was_replaced, "odd_stores": odd_stores });
     console.result(&json, &format!("the replica of region {region} on store {store} {outcome}; {others}\n"))

@@ -1,6 +1,7 @@
 """The background comparison of replicas, and `basalt ctl rebuild-replica`."""
 
 import json
+import re
 import urllib.request
 
 from client.ctl import Ctl
@@ -65,20 +66,28 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         [region] = (region["id"] for region in ctl.json("regions"))
         wait_for("the finding", lambda: differences(ctl) == [(region, [odd])])
         health = ctl.run("health")
-        assert health.returncode == 1 and f"rebuild-replica --region {region} --store {odd}`" in health.stdout
+        advice = re.search(r"`basalt ctl (rebuild-replica .*)`", health.stdout)[1].split()
+        assert health.returncode == 1 and advice[-2:] == ["--store", str(odd)]
         assert f'pd_replica_differs{{region="{region}",store="{odd}"}} 1' in page(cluster, "/metrics")
         assert f"region {region} differs on store {odd} " in page(cluster, "/console/data/state")
 
-        lead_from_first_node(cluster)
         txn = Ctl(cluster.pd_address, "--txn")
-        assert "dropped" in txn("scan")
+        wait_for("a good leader, despite the rule", lambda: cluster.place(b"").leader.store_id != odd)
+        assert "dropped" not in txn("scan")
+        assert "differ; follow the advice" in ctl.error("operator", "add", "remove-peer", str(region), str(odd))
+        prefer = ["prefer-replica", "--region", str(region), "--store"]
+        assert "on store 999" in ctl.error(*prefer, "999")
+        ctl(*prefer, str(odd))
+        wait_for("the preferred data", lambda: "dropped" in txn("scan"))
+        assert " ".join(advice) in ctl.run("health").stdout
 
         rebuild = ["rebuild-replica", "--region", str(region), "--store"]
         assert "agrees with the majority" in ctl.error(*rebuild, str(good))
         assert "no replica on store 999" in ctl.error(*rebuild, str(odd), "--from-store", "999")
         assert "from itself" in ctl.error(*rebuild, str(odd), "--from-store", str(odd))
         assert "does not exist" in ctl.error("rebuild-replica", "--region", "99999", "--store", str(odd))
-        assert ctl(*rebuild, str(odd)).endswith("was rebuilt; all replicas are equal\n")
+        assert ctl(*advice).endswith("was rebuilt; all replicas are equal\n")
+        assert "no difference is recorded" in ctl.error(*prefer, str(odd))
         assert differences(ctl) == [] and "pd_replica_differs{" not in page(cluster, "/metrics")
         wait_for("the rebuilt replica to lead", lambda: cluster.place(b"").leader.store_id == odd)
         assert [line.split()[0] for line in txn("scan").splitlines()] == ["kept"]

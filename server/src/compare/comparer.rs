@@ -10,7 +10,11 @@ use proto::metapb;
 use proto::rpc::{self, CallContext, Code, Status};
 use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse};
 
+use crate::coordinator::version_of;
+
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// A node that misses the news of a changed record learns it from its next poll.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The node goes on without its caller, for as long as the snapshot makes progress.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -19,7 +23,7 @@ thread_local! {
 }
 
 /// Returns how many background comparisons on this thread have reported a difference. In the simulator that covers all
-/// nodes, and includes the differences that a later comparison has cleared.
+/// nodes, and includes the differences that have been closed.
 pub fn differences_found() -> u64 {
     DIFFERENCES_FOUND.get()
 }
@@ -43,6 +47,15 @@ pub enum CompareError {
 }
 
 impl CompareError {
+    fn store(&self) -> Option<u64> {
+        match self {
+            CompareError::Unsupported(store)
+            | CompareError::Unreachable(store, _)
+            | CompareError::Replica(store, _) => Some(*store),
+            CompareError::Pd(_) | CompareError::NoLeader | CompareError::Changed => None,
+        }
+    }
+
     fn of_call(store: u64, status: Status) -> CompareError {
         match status.code {
             Code::Aborted => CompareError::Replica(store, status.message),
@@ -66,25 +79,79 @@ impl Comparer {
         Comparer { pd, config, channels: RefCell::default() }
     }
 
-    /// Compares all replicas of `region`, and records the result in PD. `is_urgent` lifts the nodes' rate limits.
+    /// Compares all replicas of `region`, and records a difference in PD. `is_urgent` lifts the nodes' rate limits.
     ///
     /// The first comparison does not pause the compaction filters, which would otherwise stay paused for most of a
     /// pass. Only an exact second one can report a difference.
-    pub async fn compare(&self, region: &metapb::Region, is_urgent: bool) -> Result<Option<Difference>, CompareError> {
-        let request = |is_exact| ReplicaRequest { region: region.clone(), is_exact, is_urgent, ..Default::default() };
-        let difference = match self.run_session(request(false)).await? {
-            Some(_) => self.run_session(request(true)).await?,
-            None => None,
+    pub async fn compare(&self, region: &metapb::Region, is_urgent: bool) -> Result<(), CompareError> {
+        let hashes =
+            self.run_session(ReplicaRequest { region: region.clone(), is_urgent, ..Default::default() }).await?;
+        if Difference::among(region, hashes).is_some() {
+            Box::pin(self.examine(region, is_urgent)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the records that overlap `region`.
+    pub(super) async fn records_of(&self, region: &metapb::Region) -> Result<Vec<Difference>, PdClientError> {
+        Ok(Box::pin(self.pd.differences()).await?.into_iter().filter(|record| record.overlaps(region)).collect())
+    }
+
+    /// Compares exactly, and opens or updates the region's record. Returns the stores that have taken part.
+    ///
+    /// An update does without the replicas that fail, since one that is kept may be unable to catch up. But the record of
+    /// a split region stays whole until the kept replicas have split too, because one snapshot would erase all parts.
+    pub(super) async fn examine(&self, region: &metapb::Region, is_urgent: bool) -> Result<Vec<u64>, CompareError> {
+        // Read first, so that the hashes cannot be older than the records that they change.
+        let old = self.records_of(region).await?;
+        let order = |region: &metapb::Region| region.region_epoch.map(|epoch| (epoch.version, epoch.conf_ver));
+        let is_next = |old: metapb::Region| old.start_key >= region.start_key && order(&old) <= order(region);
+        if !old.iter().map(Difference::compared_region).all(is_next) {
+            return Err(CompareError::Changed);
+        }
+        let is_optional = |store: &u64| match &old[..] {
+            [old] => version_of(&old.compared_region()) == version_of(region) || !old.kept_stores().contains(store),
+            _ => false,
         };
-        if let Some(difference) = difference.as_ref().filter(|_| !is_urgent) {
+        let mut request = ReplicaRequest { region: region.clone(), is_exact: true, is_urgent, ..Default::default() };
+        let hashes = loop {
+            let error = match Box::pin(self.run_session(request.clone())).await {
+                Ok(hashes) => break hashes,
+                Err(error) => error,
+            };
+            let failed = error.store().filter(is_optional).filter(|_| request.region.peers.len() > 1).ok_or(error)?;
+            request.region.peers.retain(|peer| peer.store_id != failed);
+        };
+        let new = Difference::successors(&old, region, hashes);
+        if let Some(difference) = new.first().filter(|_| old.is_empty() && !is_urgent) {
             DIFFERENCES_FOUND.set(differences_found() + 1);
             tracing::error!(%difference, "replicas differ; see `basalt ctl health`");
         }
-        let is_recorded = self.pd.record_comparison(region, difference.as_ref()).await?;
-        is_recorded.then_some(difference).ok_or(CompareError::Changed)
+        Box::pin(self.record(region, &old, &new)).await?;
+        Ok(request.region.peers.iter().map(|peer| peer.store_id).collect())
     }
 
-    async fn run_session(&self, mut request: ReplicaRequest) -> Result<Option<Difference>, CompareError> {
+    /// Replaces the records `old` with `new`, and tells the nodes of `region`.
+    pub(super) async fn record(
+        &self,
+        region: &metapb::Region,
+        old: &[Difference],
+        new: &[Difference],
+    ) -> Result<(), CompareError> {
+        if old == new {
+            return Ok(());
+        }
+        if !self.pd.replace_differences(old, new).await? {
+            return Err(CompareError::Changed);
+        }
+        let request = ReplicaRequest::default();
+        let reload = |store| executor::timeout(RELOAD_TIMEOUT, self.call(store, Method::Reload, &request));
+        join_all(region.peers.iter().map(|peer| reload(peer.store_id))).await;
+        Ok(())
+    }
+
+    /// Hashes the replicas that the request's region lists.
+    async fn run_session(&self, mut request: ReplicaRequest) -> Result<Vec<ReplicaHash>, CompareError> {
         request.session = executor::with_rng(base::Prng::next_u64);
         let hashes = match self.pin(&mut request).await {
             Ok(()) => try_join_all(request.region.peers.iter().map(|peer| self.hash(peer.store_id, &request))).await,
@@ -94,7 +161,7 @@ impl Comparer {
         let is_connected = |peer: &&metapb::Peer| self.channels.borrow().contains_key(&peer.store_id);
         let connected = request.region.peers.iter().filter(is_connected);
         join_all(connected.map(|peer| self.call(peer.store_id, Method::Close, &request))).await;
-        Ok(Difference::among(&request.region, hashes?))
+        hashes
     }
 
     /// Has all replicas pin their data at one index. Sets that index and their removals in `request`.

@@ -145,7 +145,7 @@ impl Patrol<'_> {
         }
         let result = Box::pin(self.comparer.compare(region, false)).await;
         match &result {
-            Ok(_) => self.coordinator.compare_metrics.regions_total.update(|regions| regions + 1),
+            Ok(()) => self.coordinator.compare_metrics.regions_total.update(|regions| regions + 1),
             Err(error @ (CompareError::Unreachable(store, _) | CompareError::Unsupported(store))) => {
                 tracing::info!(%error, "postponed the comparison of a store's regions");
                 self.failed_stores.insert(*store, executor::now() + self.retry_pause());

@@ -1,19 +1,24 @@
-//! Rebuilds a replica in place: compares the region, chooses the good replicas, has one of them send a Raft snapshot, and
-//! compares again. The old data stays until the snapshot is complete, and the peer keeps its log and its vote.
+//! Rebuilds a replica in place: compares the region, records the administrator's choice, has a good replica send a Raft
+//! snapshot, and compares again. The old data stays until the snapshot is complete, and the peer keeps its log and its vote.
+//!
+//! A replica that is down, corrupt or far behind cannot be compared. The recorded choice lets Raft, the SST repair or PD
+//! replace it.
 
 use std::time::Duration;
 
 use base::keys::ends_before;
 use bytes::Bytes;
-use pd_client::Difference;
+use pd_client::{Difference, ReplicaHash};
 use proto::metapb;
 use shard::consistency::protocol::{Method, ReplicaRequest};
 
+use super::review::review;
 use super::{CompareError, Comparer};
-use crate::coordinator::version_of;
 
 /// Attempts to compare the region, which a split, an election or a migration may interrupt.
 const COMPARE_ATTEMPTS: u32 = 10;
+/// After this many, a choice rests on the record alone. The region may have no quorum without the replica.
+const ATTEMPTS_BEFORE_CHOICE: u32 = 2;
 const SNAPSHOT_ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -25,6 +30,14 @@ pub enum RebuildError {
     NoRegion(u64),
     #[error("the region has been merged with another; run `basalt ctl health` again")]
     Merged,
+    #[error("the difference is recorded for region {0}, which has split; rebuild that region instead")]
+    Split(u64),
+    #[error("the replica on store {0} is down, unreadable or too far behind, so its data cannot replace the others'")]
+    NoSource(u64),
+    #[error(
+        "the replica is down or has not caught up yet; the choice is recorded, so the cluster may now replace it; run the command again if `basalt ctl health` keeps listing the region"
+    )]
+    Deferred,
     #[error(transparent)]
     Pd(#[from] pd_client::PdClientError),
     #[error("the region has no replica on store {0}")]
@@ -56,48 +69,82 @@ pub struct Rebuilt {
     pub remaining: Option<Difference>,
 }
 
-/// Returns the stores with the good data: that of `from`, or else that of the majority.
-///
-/// Snapshots copy a revived key to new replicas, so a majority with more keys than the replica on `store` proves nothing.
-fn good_stores(difference: &Difference, store: u64, from: Option<u64>) -> Result<Vec<u64>, RebuildError> {
-    let on =
-        |store| difference.replicas.iter().find(|replica| replica.store == store).ok_or(RebuildError::NoReplica(store));
-    let good = match (from, difference.majority()) {
-        (Some(from), _) => on(from)?,
-        (None, Some(majority)) if majority.keys <= on(store)?.keys => majority,
-        (None, _) => return Err(RebuildError::MayBeGood(difference.to_string())),
-    };
-    Ok(difference.replicas.iter().filter(|replica| replica.hash == good.hash).map(|replica| replica.store).collect())
+/// An administrator's request.
+struct Choice {
+    /// The keys that the administrator has judged.
+    whole: metapb::Region,
+    store: u64,
+    from: Option<u64>,
+    /// The record at the start. It knows the version on `from` even if that replica has moved since.
+    found: Option<Difference>,
 }
 
-fn check_stores(region: &metapb::Region, store: u64, from: Option<u64>) -> Result<(), RebuildError> {
-    let is_missing = |store: &u64| region.peers.iter().all(|peer| peer.store_id != *store);
-    match [store].into_iter().chain(from).find(is_missing) {
-        Some(missing) => Err(RebuildError::NoReplica(missing)),
-        None if region.peers.len() == 1 => Err(RebuildError::OnlyReplica),
-        None if from == Some(store) => Err(RebuildError::OwnSource),
-        None => Ok(()),
+impl Choice {
+    fn check_stores(&self, peers: &[metapb::Peer]) -> Result<(), RebuildError> {
+        let is_missing = |store: &u64| {
+            peers.iter().all(|peer| peer.store_id != *store)
+                && self.found.as_ref().is_none_or(|found| found.holder(*store).is_none())
+        };
+        match [self.store].into_iter().chain(self.from).find(is_missing) {
+            Some(missing) => Err(RebuildError::NoReplica(missing)),
+            None if peers.len() == 1 && self.found.is_none() => Err(RebuildError::OnlyReplica),
+            None if self.from == Some(self.store) => Err(RebuildError::OwnSource),
+            None => Ok(()),
+        }
+    }
+
+    fn covers(&self, region: &metapb::Region) -> bool {
+        self.whole.start_key <= region.start_key && !ends_before(&self.whole.end_key, &region.end_key)
+    }
+
+    /// Returns a replica with the good data: that of `from`, or else that of an earlier choice or of the majority.
+    ///
+    /// Snapshots may have spread a revived key before it was found, so a majority with more keys proves nothing.
+    fn good<'a>(&'a self, record: &'a Difference) -> Result<&'a ReplicaHash, RebuildError> {
+        let is_clear = |good: &&ReplicaHash| {
+            record.is_decided() || record.holder(self.store).is_none_or(|own| good.keys <= own.keys)
+        };
+        match self.from {
+            Some(from) => {
+                record.holder(from).or_else(|| self.found.as_ref()?.holder(from)).ok_or(RebuildError::NoSource(from))
+            }
+            None => record.good().filter(is_clear).ok_or_else(|| RebuildError::MayBeGood(record.to_string())),
+        }
+    }
+
+    /// Returns `record` with the replica discarded, or `None` if it has the good data or has left `region`.
+    fn apply(
+        &self,
+        record: &Difference,
+        region: &metapb::Region,
+        compared: &[u64],
+    ) -> Result<Option<Difference>, RebuildError> {
+        let good = self.good(record)?;
+        let is_member = region.peers.iter().any(|peer| peer.store_id == self.store);
+        if !is_member || record.stores_with(&good.hash).contains(&self.store) {
+            return Ok(None);
+        }
+        let mut chosen = record.clone();
+        chosen.choose(&good.hash, self.store, compared);
+        let is_reversal = record.good().is_some_and(|before| before.hash != good.hash);
+        let has_source = chosen.trusted_stores().iter().any(|store| !is_reversal || compared.contains(store));
+        if has_source { Ok(Some(chosen)) } else { Err(RebuildError::NoSource(good.store)) }
     }
 }
 
 impl Comparer {
     /// Gives the replica of `region` on `store` the data of the majority, or that of the replica on the store `from`.
-    /// If the region splits meanwhile, this covers all its parts.
+    /// If the region has split since the difference was recorded, this covers all its parts.
     pub async fn rebuild(&self, region: u64, store: u64, from: Option<u64>) -> Result<Rebuilt, RebuildError> {
-        let whole = self.pd.region_by_id(region).await?.ok_or(RebuildError::NoRegion(region))?;
-        let (mut key, mut rebuilt) = (whole.start_key.clone(), Rebuilt { was_replaced: false, remaining: None });
+        let choice = Box::pin(self.prepare(region, store, from)).await?;
+        let (mut key, mut rebuilt) = (choice.whole.start_key.clone(), Rebuilt { was_replaced: false, remaining: None });
         loop {
-            let (part, Rebuilt { was_replaced, remaining }) =
-                Box::pin(self.rebuild_part(&whole, &key, store, from)).await?;
+            let (part, Rebuilt { was_replaced, remaining }) = Box::pin(self.rebuild_part(&choice, &key)).await?;
             rebuilt.was_replaced |= was_replaced;
             rebuilt.remaining = rebuilt.remaining.or(remaining);
-            if ends_before(&part.end_key, &whole.end_key) {
+            if ends_before(&part.end_key, &choice.whole.end_key) {
                 key = part.end_key;
                 continue;
-            }
-            if version_of(&part) != version_of(&whole) {
-                // The results of the parts replace the old record.
-                self.pd.record_comparison(&whole, None).await?;
             }
             return match rebuilt.remaining {
                 Some(difference) if !rebuilt.was_replaced && from.is_none() => {
@@ -108,63 +155,84 @@ impl Comparer {
         }
     }
 
-    /// Rebuilds the part of `whole` that holds `key`, and returns that part's region.
-    async fn rebuild_part(
-        &self,
-        whole: &metapb::Region,
-        key: &Bytes,
-        store: u64,
-        from: Option<u64>,
-    ) -> Result<(metapb::Region, Rebuilt), RebuildError> {
-        let mut failure = None;
-        for attempt in 0..=SNAPSHOT_ATTEMPTS {
-            let (region, remaining) = Box::pin(self.compare_current(key, store, from)).await?;
-            let good = remaining.as_ref().map_or(Ok(vec![store]), |difference| good_stores(difference, store, from))?;
-            if good.contains(&store) {
-                return Ok((region, Rebuilt { was_replaced: attempt > 0, remaining }));
-            }
-            // The administrator has not judged the keys that a merge has added.
-            if region.start_key < whole.start_key || ends_before(&whole.end_key, &region.end_key) {
-                return Err(RebuildError::Merged);
-            }
-            if attempt < SNAPSHOT_ATTEMPTS {
-                let sources =
-                    region.peers.iter().filter(|peer| good.contains(&peer.store_id)).map(|peer| peer.id).collect();
-                let request = ReplicaRequest { region, sources, ..Default::default() };
-                failure = self.call(store, Method::Rebuild, &request).await.err();
-            }
+    async fn prepare(&self, id: u64, store: u64, from: Option<u64>) -> Result<Choice, RebuildError> {
+        let (region, records) = (self.pd.region_by_id(id).await?, self.pd.differences().await?);
+        let found = records.iter().find(|record| record.region == id).cloned();
+        let whole = found.as_ref().map(Difference::compared_region).or_else(|| region.clone());
+        let choice = Choice { whole: whole.ok_or(RebuildError::NoRegion(id))?, store, from, found };
+        choice.check_stores(&region.unwrap_or_default().peers)?;
+        for parent in records.iter().filter(|record| record.region != id && record.overlaps(&choice.whole)) {
+            Box::pin(review(self, parent, true)).await.map_err(|_| RebuildError::Split(parent.region))?;
         }
-        Err(failure.map_or(RebuildError::StillDiffers, RebuildError::Snapshot))
+        Ok(choice)
     }
 
-    /// Fetches the region of `key` from PD, checks that it is on the given stores, and compares it.
-    async fn compare_current(
-        &self,
-        key: &Bytes,
-        store: u64,
-        from: Option<u64>,
-    ) -> Result<(metapb::Region, Option<Difference>), RebuildError> {
-        let mut failure = CompareError::Changed;
-        for attempt in 0..COMPARE_ATTEMPTS {
-            executor::sleep(RETRY_PAUSE * attempt).await;
+    /// Rebuilds the part that holds `key`, and returns that part's region.
+    async fn rebuild_part(&self, choice: &Choice, key: &Bytes) -> Result<(metapb::Region, Rebuilt), RebuildError> {
+        let (mut failure, mut snapshots, mut was_replaced) = (RebuildError::Compare(CompareError::Changed), 0, false);
+        for attempt in 0..COMPARE_ATTEMPTS + SNAPSHOT_ATTEMPTS {
+            executor::sleep(RETRY_PAUSE * (attempt - snapshots)).await;
             let Some((region, _)) = self.pd.region(key.clone()).await? else { continue };
-            check_stores(&region, store, from)?;
-            match self.compare(&region, true).await {
-                Ok(difference) => return Ok((region, difference)),
-                Err(error) => failure = error,
+            let examined = Box::pin(self.examine(&region, true)).await;
+            let old = self.records_of(&region).await?;
+            let (record, compared) = match (&old[..], examined) {
+                ([], Ok(_)) => return Ok((region, Rebuilt { was_replaced, remaining: None })),
+                ([], Err(error @ (CompareError::Unreachable(..) | CompareError::Unsupported(_)))) => {
+                    return Err(RebuildError::Compare(error));
+                }
+                ([record], Ok(compared)) => (record, compared),
+                ([record], Err(_)) if attempt >= ATTEMPTS_BEFORE_CHOICE && !record.is_settled() => (record, Vec::new()),
+                (_, result) => {
+                    failure = result.err().map_or(failure, RebuildError::Compare);
+                    continue;
+                }
+            };
+            // The administrator has not judged the keys that a merge has added.
+            if !choice.covers(&region) || !choice.covers(&record.compared_region()) {
+                return Err(RebuildError::Merged);
             }
-            if matches!(failure, CompareError::Unreachable(..) | CompareError::Unsupported(_)) {
+            if record.is_settled() {
+                let is_known = record.lists_all(&region) || record.trusts_copies();
+                if is_known && Box::pin(self.record(&region, &old, &[])).await.is_ok() {
+                    return Ok((region, Rebuilt { was_replaced, remaining: None }));
+                }
+                continue;
+            }
+            let Some(chosen) = choice.apply(record, &region, &compared)? else {
+                return Ok((region, Rebuilt { was_replaced, remaining: Some(record.clone()) }));
+            };
+            if snapshots == SNAPSHOT_ATTEMPTS {
+                break;
+            }
+            let good = chosen.trusted_stores();
+            if let Err(error) = Box::pin(self.record(&region, &old, &[chosen])).await {
+                failure = RebuildError::Compare(error);
+                continue;
+            }
+            was_replaced = true;
+            let sources =
+                region.peers.iter().filter(|peer| good.contains(&peer.store_id) && compared.contains(&peer.store_id));
+            let request =
+                ReplicaRequest { sources: sources.map(|peer| peer.id).collect(), region, ..Default::default() };
+            if compared.contains(&choice.store) {
+                snapshots += 1;
+                let sent = Box::pin(self.call(choice.store, Method::Rebuild, &request)).await;
+                failure = sent.err().map_or(RebuildError::StillDiffers, RebuildError::Snapshot);
+                continue;
+            }
+            failure = RebuildError::Deferred;
+            if let Err(CompareError::Unreachable(..)) =
+                Box::pin(self.call(choice.store, Method::Reload, &request)).await
+            {
                 break;
             }
         }
-        Err(RebuildError::Compare(failure))
+        Err(failure)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use pd_client::ReplicaHash;
-
     use super::*;
 
     #[test]
@@ -183,7 +251,9 @@ mod tests {
             let replica =
                 |(store, data): (u64, &str)| ReplicaHash { store, hash: data.into(), keys: data.len() as u64 };
             let difference = Difference::among(&Default::default(), (1..).zip(data.split(' ')).map(replica).collect());
-            assert_eq!(good_stores(&difference.expect("a difference"), 1, from).ok(), expected, "{data}");
+            let record = difference.expect("a difference");
+            let choice = Choice { whole: Default::default(), store: 1, from, found: None };
+            assert_eq!(choice.good(&record).ok().map(|good| record.stores_with(&good.hash)), expected, "{data}");
         }
     }
 }

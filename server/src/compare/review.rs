@@ -1,13 +1,14 @@
-//! Keeps the recorded differences current. When a region's range or peers have changed, the node that leads the first
-//! region compares the regions that now hold its keys. The old record stays until all of them have a result.
+//! Keeps the recorded differences current. When a region's range or peers have changed, or a replica is discarded, the
+//! node that leads the first region compares the regions that now hold the record's keys, in key order.
 
 use std::time::Duration;
 
-use proto::metapb;
+use base::keys::ends_before;
+use pd_client::Difference;
 
 use super::{CompareError, Comparer};
+use crate::coordinator::Coordinator;
 use crate::coordinator::deadlock::leads_first_region;
-use crate::coordinator::{Coordinator, version_of};
 
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 
@@ -20,28 +21,25 @@ pub(super) async fn run(coordinator: &Coordinator, comparer: &Comparer, interval
         }
         // The next round repeats a failed request.
         for difference in comparer.pd.differences().await.unwrap_or_default() {
-            if let Err(error) = Box::pin(review(comparer, &difference.compared_region())).await {
+            if let Err(error) = Box::pin(review(comparer, &difference, false)).await {
                 tracing::debug!(region = difference.region, %error, "failed to compare a differing region again");
             }
         }
     }
 }
 
-async fn review(comparer: &Comparer, old: &metapb::Region) -> Result<(), CompareError> {
+pub(super) async fn review(comparer: &Comparer, record: &Difference, is_urgent: bool) -> Result<(), CompareError> {
+    let old = record.compared_region();
     let mut key = old.start_key.clone();
     loop {
         let (region, _) = comparer.pd.region(key).await?.ok_or(CompareError::Changed)?;
-        if (region.id, region.region_epoch) == (old.id, old.region_epoch) {
-            return Ok(());
+        let is_unchanged = (region.id, region.region_epoch) == (old.id, old.region_epoch);
+        if !is_unchanged || !record.lists_all(&region) || !record.discarded_stores().is_empty() {
+            comparer.examine(&region, is_urgent).await?;
         }
-        comparer.compare(&region, false).await?;
-        if (region.id, version_of(&region)) == (old.id, version_of(old)) {
-            // The new result has replaced the record.
+        if !ends_before(&region.end_key, &old.end_key) {
             return Ok(());
         }
         key = region.end_key;
-        if key.is_empty() || (!old.end_key.is_empty() && key >= old.end_key) {
-            return Ok(comparer.pd.record_comparison(old, None).await.map(drop)?);
-        }
     }
 }

@@ -63,23 +63,24 @@ async fn serve(
     request: &ReplicaRequest,
 ) -> Result<ReplicaResponse, TaskError> {
     let region = RegionId(request.region.id);
-    let shard = host.local(region)?;
+    let shard = host.local(region);
     let destroyed = async || destroyed_in(node, host, &request.region).await.ok_or(TaskError::Refused(STOPPING));
     let mut response = ReplicaResponse::default();
     match method {
         Method::Open => {
-            response = session::open(&shard, request).await?;
+            response = session::open(&shard?, request).await?;
             response.removals.destroyed = destroyed().await?;
         }
-        Method::Barrier => response = session::barrier(&shard, request).await?,
+        Method::Barrier => response = session::barrier(&*shard?, request).await?,
         Method::Hash => {
-            response = session::hash(&shard, request, &node.compare_io).await?;
+            response = session::hash(&*shard?, request, &node.compare_io).await?;
             if response.hash.is_some() && !request.removals.covers(&destroyed().await?) {
                 return Err(TaskError::Refused("a range was destroyed during the comparison"));
             }
         }
-        Method::Close => session::close(&shard, region, request.session),
-        Method::Rebuild => maintenance::rebuild(&shard, request).await?,
+        Method::Reload => super::verdicts::reload(node).await.ok_or(TaskError::Refused("PD is unavailable"))?,
+        Method::Close => session::close(&*shard?, region, request.session),
+        Method::Rebuild => maintenance::rebuild(&*shard?, request).await?,
     }
     Ok(response)
 }

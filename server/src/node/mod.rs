@@ -17,7 +17,7 @@ mod log_checkpoints;
 
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::{DiskBudget, Engine};
@@ -130,6 +130,8 @@ pub struct Node {
     pub(crate) log_checkpoints: LogCheckpoints,
     /// The rate limit for the reads of background comparisons.
     pub(crate) compare_io: base::TokenBucket,
+    /// Takes requests to read the verdicts from PD, once the node serves.
+    pub(crate) verdict_reloads: OnceLock<MailboxSender<shard::Reply<()>>>,
     pub(crate) destroyed_ranges: DestroyedRangesFile,
     /// The last result of [`EngineSource::encryption_usage`].
     pub(crate) encryption_usage: Mutex<Option<encryption::Usage>>,
@@ -159,6 +161,7 @@ impl Node {
             cdc_limits: CdcLimits::new(config.shard.cdc),
             log_checkpoints: LogCheckpoints::default(),
             compare_io: config.shard.compare.bucket(),
+            verdict_reloads: OnceLock::new(),
             destroyed_ranges: DestroyedRangesFile::default(),
             encryption_usage: Mutex::default(),
             config,

@@ -84,6 +84,10 @@ async fn serve(
         addresses = advertised.fuse() => addresses?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
     };
+    let verdicts = futures_util::select_biased! {
+        loaded = retry_while_pd_is_down(async || crate::compare::verdicts::load(&coordinator).await).fuse() => loaded?,
+        () = executor::shutdown_signal().fuse() => return Ok(()),
+    };
     let label = |(key, value): &(String, String)| metapb::StoreLabel { key: key.clone(), value: value.clone() };
     let mut store = metapb::Store {
         id: ident.store_id,
@@ -138,6 +142,7 @@ async fn serve(
         spawn_background(crate::pd::notices::post(node.clone(), coordinator.clone())),
         spawn_background(crate::encryption::run(node.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),
+        spawn_background(crate::compare::verdicts::follow(node.clone(), coordinator.clone(), verdicts)),
         spawn_background(crate::node::destroyed::keep_saved(node.clone(), host.clone())),
         spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
         spawn_background(region_heartbeats(node.clone(), host.clone())),

@@ -48,6 +48,10 @@ pub(crate) async fn change_peers(
             tracing::info!(%region, "refused a conf change that would leave no leader or no healthy quorum");
             return Err(RegionError::StaleCommand);
         }
+        if !peer.allows_peers(&shard.ctx, &next) {
+            tracing::info!(%region, "refused a conf change, because the replicas differ; see `basalt ctl health`");
+            return Err(RegionError::StaleCommand);
+        }
         let admin = raft_cmdpb::AdminRequest {
             cmd_type: raft_cmdpb::AdminCmdType::ChangePeerV2 as i32,
             change_peer_v2: Some(raft_cmdpb::ChangePeerV2Request { changes: changes.clone() }),

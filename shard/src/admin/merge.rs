@@ -172,6 +172,9 @@ fn check_merge_source<'a>(
     if target.id == region.0 {
         return if peer.merging.parked.is_empty() { Ok(peer) } else { Err(RegionError::StaleCommand) };
     }
+    if [&*peer.meta.region, target].into_iter().any(|region| shard.ctx.verdicts.borrow().covers(region)) {
+        return Err(busy("the replicas differ"));
+    }
     let is_intact = !peer.is_under_repair()
         && peer.meta.region.peers.iter().all(|other| peer.health_of(other.id) == Health::Intact);
     if !is_intact && !shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {

@@ -28,12 +28,14 @@ pub enum Method {
     Close,
     /// Replaces the peer's data with a Raft snapshot from one of the sources.
     Rebuild,
+    /// Has the node read the verdicts from PD now. Releases up to 0.3.0 lack it.
+    Reload,
 }
 
 impl Method {
     /// Returns the method with this name.
     pub fn named(name: &str) -> Option<Method> {
-        let all = [Method::Open, Method::Barrier, Method::Hash, Method::Close, Method::Rebuild];
+        let all = [Method::Open, Method::Barrier, Method::Hash, Method::Close, Method::Rebuild, Method::Reload];
         all.into_iter().find(|method| method.path().rsplit('/').next() == Some(name))
     }
 
@@ -45,6 +47,7 @@ impl Method {
             Method::Hash => "/basalt.Replica/Hash",
             Method::Close => "/basalt.Replica/Close",
             Method::Rebuild => "/basalt.Replica/Rebuild",
+            Method::Reload => "/basalt.Replica/Reload",
         }
     }
 }

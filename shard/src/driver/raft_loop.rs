@@ -24,6 +24,7 @@ use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
 use crate::admin::merge_abort::step_fence;
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
 use crate::admin::region_size::{save_stats, step_forget_sizes, step_measure, step_measured};
+use crate::consistency::verdicts::tick_verdicts;
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::overtake::Overtaker;
 use crate::driver::pacing::Pacer;
@@ -291,6 +292,7 @@ impl RaftLoop {
         tick_awake(shard, |region, peer| {
             tick_merge(shard, region, peer);
             tick_force(&shard.ctx, peer, &mut self.ready);
+            tick_verdicts(shard, peer);
             check_leader_missing(shard, peer);
             tick_peer(&shard.ctx, peer, &mut self.ready);
         });

@@ -157,6 +157,7 @@ pub fn open<'a>(
             seed,
             links,
             follower_limits: Default::default(),
+            verdicts: Default::default(),
         };
         let shard = Rc::new(Shard::new(ctx, table, RunState::new(corruption.is_some()), latches));
         Ok(Opened { shard, claims, tombstones, corruption, lost, replayed, log, ahead_of })

@@ -34,6 +34,7 @@ pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), Task
         if request.sources.is_empty() || !request.sources.iter().all(is_other_peer) {
             return Err(TaskError::Refused("the sources must be other peers of the region"));
         }
+        peer.consistency.sources.clone_from(&request.sources);
         if peer.raft.is_sole_voter() {
             return Err(TaskError::Refused(
                 "the replica is the region's only voter; add a voter with a placement rule",
@@ -92,9 +93,13 @@ async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: In
 /// A leader transfers its leadership first, to a source unless all of them are learners.
 fn request_snapshot(shard: &Shard, peer: &PeerState, sources: &[u64]) {
     if peer.is_leader() {
-        let is_good_voter = |other: &Peer| sources.contains(&other.id) && other.role() != PeerRole::Learner;
+        let is_good_voter = |other: &Peer| {
+            sources.contains(&other.id) && other.role() != PeerRole::Learner && !peer.is_outvoted(other.id)
+        };
         let has_good_voter = peer.meta.region.peers.iter().any(is_good_voter);
-        if let Some(to) = peer.raft.best_transferee_among(|id| sources.contains(&id.0) || !has_good_voter) {
+        let is_eligible =
+            |id: base::PeerId| (sources.contains(&id.0) || !has_good_voter) && peer.can_transfer_to(&shard.ctx, id);
+        if let Some(to) = peer.raft.best_transferee_among(is_eligible) {
             shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
         }
     } else if let Some(leader) = peer.role.leader

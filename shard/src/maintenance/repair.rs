@@ -151,6 +151,7 @@ fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     } else if !has_donor && peer.role.leader.is_some() {
         // The corrupt block of another peer may lie outside this region.
         candidates.extend(peer.meta.region.peers.iter().map(|other| other.id).filter(|id| *id != peer.meta.peer.id));
+        candidates.retain(|id| peer.allows_snapshot(&shard.ctx, *id, peer.meta.peer.id));
     }
     if candidates.is_empty() || !peer.repair.is_request_due(has_donor) {
         return false;

@@ -3,6 +3,8 @@
 //! A peer reports its health in heartbeats, heartbeat responses and leader transfers. An intact peer sends an empty
 //! report, and so does a peer of a release without reports. Leadership moves only to an intact peer or to a healthier
 //! one, so corrupt peers cannot pass it back and forth. Reports affect only progress, never Raft's safety.
+//!
+//! A peer that is outvoted (`peer::verdict`) ranks below a corrupt one: a read that fails is better than a wrong result.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -120,22 +122,35 @@ impl PeerState {
         self.repair.reports.get(&self.role.leader?)
     }
 
-    /// Returns whether the leadership may pass between peers of these healths. A merge source serves no requests, and
-    /// its merge may depend on a particular leader.
-    pub(super) fn is_sound_transfer(&self, from: Health, to: Health) -> bool {
-        to == Health::Intact || to < from || self.meta.merge.is_some()
+    fn health_by_id(&self, peer: u64) -> Health {
+        if peer == self.meta.peer.id { self.health() } else { self.health_of(peer) }
+    }
+
+    /// Orders the peers as leaders, from best to worst.
+    pub(super) fn leader_rank(&self, peer: u64) -> (bool, bool, Health) {
+        let health = self.health_by_id(peer);
+        (health == Health::Blocked, self.is_outvoted(peer), health)
+    }
+
+    /// Returns whether the leadership may pass between these peers. A merge source serves no requests, and its merge may
+    /// depend on a particular leader.
+    pub(super) fn is_sound_transfer(&self, from: u64, to: u64) -> bool {
+        (self.health_by_id(to) == Health::Intact && (self.is_outvoted(from) || !self.is_outvoted(to)))
+            || self.leader_rank(to) < self.leader_rank(from)
+            || self.meta.merge.is_some()
     }
 
     /// Like `is_sound_transfer`, for the checks at both ends of every transfer.
-    pub(crate) fn allows_transfer(&self, ctx: &ShardContext, from: Health, to: Health) -> bool {
+    pub(crate) fn allows_transfer(&self, ctx: &ShardContext, from: u64, to: u64) -> bool {
         self.is_sound_transfer(from, to)
             || ctx.config.is_injected(InjectedBug::CorruptPeerLeads)
-            || (from != Health::Intact && ctx.config.is_injected(InjectedBug::RepairIgnoresCorruptFollowers))
+            || (self.health_by_id(from) != Health::Intact
+                && ctx.config.is_injected(InjectedBug::RepairIgnoresCorruptFollowers))
     }
 
     /// Returns whether this leader can transfer its leadership to `to` now.
     pub(crate) fn can_transfer_to(&self, ctx: &ShardContext, to: PeerId) -> bool {
-        self.raft.can_transfer_to(to) && self.allows_transfer(ctx, self.health(), self.health_of(to.0))
+        self.raft.can_transfer_to(to) && self.allows_transfer(ctx, self.meta.peer.id, to.0)
     }
 
     /// Returns the healthiest follower that can take over from this leader, and of those the one with the longest log.
@@ -144,7 +159,7 @@ impl PeerState {
             return self.raft.best_transferee();
         }
         let candidates = self.raft.followers().into_iter().filter(|(id, _)| self.can_transfer_to(ctx, *id));
-        candidates.min_by_key(|(id, matched)| (self.health_of(id.0), Reverse(*matched))).map(|(id, _)| id)
+        candidates.min_by_key(|(id, matched)| (self.leader_rank(id.0), Reverse(*matched))).map(|(id, _)| id)
     }
 
     /// Returns the peers that can be expected to send a whole snapshot: an intact leader, or else its intact followers.
@@ -155,7 +170,7 @@ impl PeerState {
             Some(report) if report.health() != Health::Intact => report.donors.clone(),
             _ => Vec::from_iter(self.role.leader),
         };
-        donors.retain(|id| *id != self.meta.peer.id);
+        donors.retain(|id| *id != self.meta.peer.id && self.allows_snapshot(ctx, *id, self.meta.peer.id));
         donors
     }
 

@@ -33,7 +33,7 @@ impl Lag {
 }
 
 impl PeerState {
-    /// Returns the followers that have not acknowledged any entry, lag behind or await a repair.
+    /// Returns the followers that have not acknowledged any entry, lag behind, await a repair or are outvoted.
     pub(crate) fn pending_peers(&self, ctx: &ShardContext) -> Vec<metapb::Peer> {
         let due_index = self.replication.lag.due_index.max(1);
         let lags = |peer: &&metapb::Peer| self.raft.matched(PeerId(peer.id)).is_some_and(|matched| matched < due_index);
@@ -41,7 +41,7 @@ impl PeerState {
             .region
             .peers
             .iter()
-            .filter(|peer| lags(peer) || self.is_pending_repair(ctx, peer.id))
+            .filter(|peer| lags(peer) || self.is_pending_repair(ctx, peer.id) || self.is_pending_verdict(peer))
             .copied()
             .collect()
     }

@@ -26,6 +26,7 @@ mod sparse;
 pub(crate) mod state;
 pub(crate) mod stats;
 pub(crate) mod undecided;
+mod verdict;
 
 pub(crate) use apply_hash::{ApplyExtra, ApplyHash, fold_region, reported_hash_at, snapshot_hash_report};
 pub(crate) use checks::{RegionStatus, check_store, epoch_not_match};

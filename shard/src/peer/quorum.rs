@@ -27,9 +27,9 @@ impl PeerState {
             self.replication.contacts.seen_within(id, now, self.liveness_window())
                 && !self.migration.permits.is_granted(id, executor::now())
         };
-        let may_lead = |id: u64| self.is_sound_transfer(self.health(), self.health_of(id));
+        let may_lead = |id: u64| self.is_sound_transfer(self.meta.peer.id, id);
         let candidates = followers.filter(|(id, _)| is_voter(id.0) && is_live(id.0) && may_lead(id.0));
-        candidates.max_by_key(|(id, matched)| (std::cmp::Reverse(self.health_of(id.0)), *matched)).map(|(id, _)| id)
+        candidates.max_by_key(|(id, matched)| (std::cmp::Reverse(self.leader_rank(id.0)), *matched)).map(|(id, _)| id)
     }
 
     /// Returns whether every follower has the log up to `index` and was active recently. A follower that has lost its

@@ -50,6 +50,8 @@ impl PeerState {
     /// Builds the region's report to PD, and resets the traffic counters.
     pub(crate) fn take_report(&mut self, ctx: &ShardContext) -> RegionReport {
         let (shard, approximate_bytes) = (ctx.id, self.reported_bytes(ctx));
+        // First, because it counts the beacons of a sleeping leader's followers.
+        let down = self.down_peers(ctx);
         let pending = self.pending_peers(ctx);
         self.replication.reported_pending = pending.len();
         let traffic = std::mem::replace(&mut self.activity.traffic, Traffic::start());
@@ -64,7 +66,7 @@ impl PeerState {
             leader: self.meta.peer,
             term: self.role.term,
             pending,
-            down: self.down_peers(ctx),
+            down,
             approximate_bytes,
             // PD treats 0 as unknown for keys too.
             approximate_keys: if approximate_bytes == 0 { 0 } else { self.meta.approximate_keys.max(1) },

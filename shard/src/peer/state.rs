@@ -170,6 +170,12 @@ pub(crate) struct Consistency {
     pub(crate) sessions: Vec<CompareSession>,
     /// The peer waits for a snapshot that replaces data which differs from the other replicas'.
     pub(crate) is_rebuilding: bool,
+    /// The peers that an administrator has named as the senders of that snapshot.
+    pub(crate) sources: Vec<u64>,
+    /// The peers that lack the trusted version of the data.
+    pub(super) outvoted: Vec<u64>,
+    /// The earliest time for the next leader transfer of an outvoted leader.
+    pub(crate) next_transfer: Instant,
 }
 
 /// The in-memory statistics that drive balancing, size scans, GC and compactions.
@@ -290,7 +296,11 @@ impl PeerState {
     /// Frees a hibernating peer's comparison state, unless it is in use.
     pub(crate) fn release_consistency(&mut self) {
         self.consistency.release_if(|state| {
-            state.hashed.is_none() && state.hashing.is_none() && state.sessions.is_empty() && !state.is_rebuilding
+            state.hashed.is_none()
+                && state.hashing.is_none()
+                && state.sessions.is_empty()
+                && !state.is_rebuilding
+                && state.outvoted.is_empty()
         });
     }
 

@@ -24,6 +24,7 @@ pub(crate) fn activate_peer(shard: &Shard, region: RegionId, force: bool, ready:
     {
         peer.phase = Phase::Serving;
         shard.repairs.assess(peer, shard.flow.is_backlogged());
+        peer.apply_verdicts(&shard.ctx);
         peer.release_permit(&shard.ctx);
         if peer.meta.stats.measured_bytes.is_none() {
             shard.run_state.wake(Background::Maintenance);

@@ -94,6 +94,9 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
         Effect::FetchEntries { low, high, max_bytes } => {
             ready.add_fetch(Fetch { region, low, high, max_bytes });
         }
+        Effect::SnapshotNeeded { to } if !peer.allows_snapshot(&shard.ctx, peer.meta.peer.id, to.0) => {
+            base::rare::reached("snapshot withheld by a verdict");
+        }
         Effect::SnapshotNeeded { to } => ready.want_snapshot(region, to),
         Effect::ReadReady { id, index } => peer.read_ready(&shard.ctx, id, index, ready),
     }

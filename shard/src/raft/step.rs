@@ -75,7 +75,8 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     peer.replication.round_trip = ctx.links.borrow().round_trip(&peer.meta.region);
     let slow_leader_ticks = ctx.config.raft.election_ticks * peer.ticks_skipped_by_leader(ctx);
     // An intact peer campaigns first. This one must still campaign in the end, because it may have the longest log.
-    let repair_ticks = ctx.config.raft.election_ticks * u32::from(peer.is_under_repair() && !peer.is_leader());
+    let repair_ticks = ctx.config.raft.election_ticks
+        * u32::from((peer.is_under_repair() || peer.must_not_lead()) && !peer.is_leader());
     let extra_ticks = slow_leader_ticks + repair_ticks + peer.backoff_ticks(ctx);
     peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + extra_ticks);
     if !peer.delays_heartbeat(ctx) {
@@ -214,9 +215,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.
-        MessageType::MsgTimeoutNow => {
-            !peer.imports.is_stranded() && peer.allows_transfer(&shard.ctx, peer.health_of(from.id), peer.health())
-        }
+        MessageType::MsgTimeoutNow => !peer.imports.is_stranded() && peer.allows_transfer(&shard.ctx, from.id, own.id),
         // A peer that wins a pre-vote goes on to vote for itself.
         MessageType::MsgRequestPreVoteResponse => peer.may_vote(executor::now()),
         _ if is_vote => peer.may_vote(executor::now()) || raftstore::is_transfer(&message),

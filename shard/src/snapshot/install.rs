@@ -23,6 +23,7 @@ use crate::peer::{PeerMeta, PeerState, Phase, erase_range, meta_from_record, ran
 use crate::raft::{AfterFlush, Flusher, LogWriter, retry_on_no_space};
 use crate::router::control::SnapshotMessage;
 use crate::router::core::CoreHost;
+use crate::snapshot::verdict::{REFUSAL, may_install};
 use crate::state::{EngineInput, EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::{
     ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, TaskError, add,
@@ -78,8 +79,10 @@ pub fn handle(host: &Rc<CoreHost>, message: SnapshotMessage) {
                     Err(why) => Err(why),
                     Ok(shard) => {
                         let region = record.peer.as_ref().map_or(RegionId(0), region_of);
+                        let next = record.peer.as_ref().and_then(|peer| peer.region.clone()).unwrap_or_default();
                         let files = record.files.clone();
                         let result = match adopt_gc_horizon(&shard, record.peer.get_or_insert_default()).await {
+                            Ok(()) if !may_install(&shard, &next, leader) => Err(busy(REFUSAL)),
                             Ok(()) => install_snapshot(&shard, *record).await,
                             Err(error) => Err(busy(&error.to_string())),
                         };

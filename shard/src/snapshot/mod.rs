@@ -9,6 +9,7 @@ pub(crate) mod install;
 pub(crate) mod progress;
 pub(crate) mod receive;
 pub(crate) mod send;
+mod verdict;
 
 pub use install::{handle, install_snapshot};
 pub use receive::receive;

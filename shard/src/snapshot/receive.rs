@@ -22,6 +22,7 @@ use crate::router::core::CoreHost;
 use crate::router::message::{Reply, reply};
 use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
 use crate::snapshot::progress::{IDLE_TIMEOUT, until_outdated};
+use crate::snapshot::verdict::{REFUSAL, may_receive};
 use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, TaskError};
 
 /// An SST of incompressible data is written in this many batches.
@@ -134,6 +135,9 @@ async fn start_receiving(
     let is_listed = region.peers.iter().any(|peer| peer.id == to.id && peer.store_id == host.node.store.0);
     if !is_listed || region.id != envelope.region_id || metadata.index == 0 || metadata.term == 0 {
         return Err(invalid());
+    }
+    if !may_receive(host, &region, envelope.from_peer.ok_or_else(invalid)?).await {
+        return Err(Status::failed_precondition(REFUSAL));
     }
     let has_space = host.node.resources.disk.admit_snapshot(data.file_size, message.context == OPTIONAL_SNAPSHOT);
     if !has_space && !frees_space(host, RegionId(region.id), data.file_size).await {

@@ -9,6 +9,7 @@ use base::{PeerId, RegionId, ShardId, StoreId};
 use engine::Engine;
 use proto::rpc::{Channel, LocalFuture};
 use proto::{metapb, raft_serverpb};
+use raftstore::verdict::Verdicts;
 
 use crate::types::config::ShardConfig;
 use crate::types::disk_usage::DiskUsage;
@@ -88,6 +89,8 @@ pub struct ShardContext {
     /// The links to other stores, as of the last tick.
     pub(crate) links: RefCell<Arc<Links>>,
     pub(crate) follower_limits: FollowerLimits,
+    /// The key ranges whose replicas differ.
+    pub(crate) verdicts: RefCell<Arc<Verdicts>>,
 }
 
 impl ShardContext {

@@ -199,6 +199,8 @@ pub enum InjectedBug {
     GcTrustsClient,
     /// A peer that awaits the repair of its data accepts the leadership, which cancels the repair.
     CorruptPeerLeads,
+    /// A replica that is known to differ leads, is copied and is overwritten like any other.
+    VerdictIgnored,
     /// A merge whose source cannot be read on the target's leader neither finishes nor rolls back.
     MergeWaitsForCorruptSource,
     /// A corrupt leader chooses its successor without regard to corruption, so two corrupt peers choose each other.

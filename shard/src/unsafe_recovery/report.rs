@@ -26,7 +26,9 @@ pub fn peer_reports(host: &CoreHost) -> Option<Vec<pdpb::PeerReport>> {
 /// which makes the ranking Raft's own. The current term would favour a peer that has merely voted.
 fn peer_report(peer: &PeerState, is_corrupt: bool) -> pdpb::PeerReport {
     let (meta, last) = (&peer.meta, last_applicable(peer));
-    let hard_state = HardState { term: last.term, vote: 0, commit: meta.applied_index.min(last.index) };
+    // An outvoted peer ranks below those with the trusted data, whatever its log. It stays as a learner.
+    let term = if peer.is_outvoted(meta.peer.id) { 0 } else { last.term };
+    let hard_state = HardState { term, vote: 0, commit: meta.applied_index.min(last.index) };
     let state = match &meta.merge {
         _ if peer.is_blocked() => raft_serverpb::PeerState::Unavailable,
         // The state of a peer whose data a snapshot has yet to replace.

@@ -19,11 +19,6 @@ pub(super) async fn check(cluster: &Cluster, report: &mut Report) -> Result<()> 
 }
 
 fn finding(difference: &Difference) -> Finding {
-    let store = match (difference.majority(), difference.odd_stores().first()) {
-        (Some(_), Some(store)) => store.to_string(),
-        _ => "BAD --from-store GOOD".to_owned(),
-    };
-    let region = difference.region;
-    let message = format!("{difference}; run `basalt ctl rebuild-replica --region {region} --store {store}`");
+    let (region, message) = (difference.region, format!("{difference}; {}", difference.advice()));
     Finding { kind: "replicas-differ", ids: vec![region], message }
 }

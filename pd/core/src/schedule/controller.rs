@@ -15,6 +15,7 @@ use super::view::{Cluster, StoreView, is_joint};
 use crate::region_tree::Region;
 use base::Instant;
 use proto::pdpb::{OperatorStatus, RegionHeartbeatResponse};
+use raftstore::verdict::Verdicts;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -58,6 +59,8 @@ pub enum AdmitError {
     /// No peer ids are available. More are being allocated.
     #[error("no ids for new peers are available yet; retry")]
     NoIds,
+    #[error("the replicas of region {0} differ; follow the advice of `basalt ctl health` first")]
+    ReplicasDiffer(u64),
     #[error("the operator cannot run: {0}")]
     Impossible(&'static str),
 }
@@ -75,6 +78,8 @@ pub struct Controller {
     pub limits: Limits,
     /// The load of the stores.
     pub loads: Loads,
+    /// The key ranges whose replicas differ.
+    pub verdicts: Verdicts,
     records: VecDeque<Record>,
     /// Until when each region is not scheduled because its operator has failed.
     cooldowns: BTreeMap<u64, Instant>,
@@ -130,6 +135,7 @@ impl Controller {
     pub fn admit(&mut self, cluster: &Cluster<'_>, mut plan: Plan) -> Result<(), AdmitError> {
         let found = cluster.region(plan.region).filter(|region| region.leader.is_some());
         let region = found.ok_or(AdmitError::NoRegion(plan.region))?;
+        super::verdicts::restrict(&self.verdicts, cluster, region, &mut plan).map_err(AdmitError::ReplicasDiffer)?;
         self.check_conflicts(cluster, &plan, region)?;
         if self.running.len() >= OPERATORS_MAX || (!plan.is_admin && !self.is_below_limit(cluster, plan.kind)) {
             return Err(AdmitError::Full);

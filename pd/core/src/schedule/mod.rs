@@ -46,6 +46,7 @@ pub mod step;
 pub mod store_limit;
 #[cfg(test)]
 mod testing;
+mod verdicts;
 pub mod view;
 
 pub use admin_operator::{Request, RequestError};

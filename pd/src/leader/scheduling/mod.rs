@@ -7,6 +7,7 @@ pub(crate) mod placement_rules;
 pub(crate) mod region_labels;
 pub(crate) mod scatter;
 pub(crate) mod split;
+mod verdicts;
 
 use super::LeaderState;
 use super::cluster_clock::ClusterClock;
@@ -43,6 +44,8 @@ pub(crate) struct Scheduling {
     persisted: RefCell<Option<Bytes>>,
     /// When the first temporary override expires.
     override_expiry: Cell<Option<UnixTime>>,
+    /// The number and the last revision of the records that the scheduler's verdicts stem from.
+    loaded_verdicts: Cell<(usize, i64)>,
     started: Instant,
 }
 
@@ -59,6 +62,7 @@ impl Scheduling {
             settings,
             persisted: RefCell::default(),
             override_expiry: Cell::new(None),
+            loaded_verdicts: Cell::default(),
             started: now,
         };
         initial_settings::apply(&config.initial_settings, &scheduling, state);
@@ -180,7 +184,7 @@ pub(crate) async fn change_settings(
     leader_state.write(|state| state.put_settings(json)).await
 }
 
-/// Updates the scheduler's view of the stores.
+/// Updates the scheduler's view of the stores, and of the replicas that differ.
 pub(crate) fn refresh_stores(leader_state: &LeaderState) {
     let reports = &leader_state.stores;
     // A store that returned while PD had no leader gets time to report before its replicas are replaced.
@@ -208,6 +212,7 @@ pub(crate) fn refresh_stores(leader_state: &LeaderState) {
     };
     let stores: BTreeMap<u64, StoreView> = leader_state.peek().stores().into_iter().map(view).collect();
     leader_state.scheduler_mut().set_stores(stores);
+    verdicts::refresh(leader_state);
 }
 
 /// Reports the regions of a split to the scheduler.

@@ -119,7 +119,8 @@ fn has_its_voters(fit: &Fit<'_>) -> bool {
 /// Returns whether a peer is healthy, or is waiting for its snapshot on a connected store.
 fn is_usable(ctx: &PlanContext<'_>, region: &Region, member: &Member<'_>) -> bool {
     let is_connected = member.store.is_some_and(|store| store.is_connected(ctx.cluster.now));
-    member.health == Health::Healthy || (!member.is_lost() && is_connected && is_pending(region, member.peer.id))
+    let may_catch_up = is_connected && !ctx.controller.verdicts.is_kept(&region.meta, member.peer.store_id);
+    member.health == Health::Healthy || (!member.is_lost() && may_catch_up && is_pending(region, member.peer.id))
 }
 
 /// Transfers the leadership to a peer that suits the rules better.

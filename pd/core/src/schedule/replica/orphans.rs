@@ -17,7 +17,10 @@ pub(super) fn check(ctx: &PlanContext<'_>, region: &Region, fit: &Fit<'_>) -> Op
     }
     let remove = |desc, peer: &Peer| Some(plan(region, desc, ctx.remove(region, peer)?));
     let has_lost_peer = fit.assigned().any(|(_, member)| member.is_lost());
-    if let Some(learner) = fit.orphans.iter().find(|orphan| !orphan.votes() && (orphan.is_lost() || !has_lost_peer)) {
+    let may_go = |orphan: &&Member<'_>| ctx.controller.verdicts.allows_removal(&region.meta, &[orphan.peer.store_id]);
+    if let Some(learner) =
+        fit.orphans.iter().filter(may_go).find(|orphan| !orphan.votes() && (orphan.is_lost() || !has_lost_peer))
+    {
         return remove("remove-orphan-peer", &learner.peer);
     }
     let worst = fit.orphans.iter().filter(|orphan| orphan.votes()).max_by_key(|orphan| orphan.health)?;

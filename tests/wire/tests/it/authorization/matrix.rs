@@ -83,7 +83,7 @@ const EXPECTED: &[(&str, Expected, &str)] = &[
     ("deadlock.Deadlock", Users(""), "GetWaitForEntries Detect"),
     ("basalt.ImportPeer", Users(""), "Confirm Discard GiveUp"),
     ("basalt.Restore", Users("admin"), "CheckRaw WriteRows"),
-    ("basalt.Replica", Users("admin"), "Open Barrier Hash Close Rebuild"),
+    ("basalt.Replica", Users("admin"), "Open Barrier Hash Close Rebuild Reload"),
     ("grpc.health.v1.Health", Users(ANYONE), "Check Watch"),
     ("diagnosticspb.Diagnostics", Users(MONITORS), "server_info"),
     ("diagnosticspb.Diagnostics", Users(TIDB), "search_log"),

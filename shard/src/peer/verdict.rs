@@ -1,0 +1,67 @@
+//! A peer's view of the verdicts on its region: which replicas are *outvoted*, and which snapshots may pass.
+//!
+//! Every node reads the verdicts from PD, so no peer depends on what another reports about itself.
+
+use proto::metapb::{Peer, PeerRole, Region};
+
+use crate::peer::quorum::is_quorum;
+use crate::peer::state::PeerState;
+use crate::types::ShardContext;
+
+impl PeerState {
+    /// Looks up which peers are outvoted. A leader tells PD of a change at once.
+    pub(crate) fn apply_verdicts(&mut self, ctx: &ShardContext) {
+        let (verdicts, region) = (ctx.verdicts.borrow(), &self.meta.region);
+        if self.consistency.outvoted.is_empty() && !verdicts.covers(region) {
+            return;
+        }
+        let outvoted = region.peers.iter().filter(|peer| verdicts.is_outvoted(region, peer.store_id));
+        let outvoted: Vec<u64> = outvoted.map(|peer| peer.id).collect();
+        if outvoted != self.consistency.outvoted {
+            self.consistency.outvoted = outvoted;
+            if self.can_serve() {
+                self.report(ctx);
+            }
+        }
+    }
+
+    /// Returns whether `peer` lacks the trusted version of the data, as of the last tick.
+    pub(crate) fn is_outvoted(&self, peer: u64) -> bool {
+        self.consistency.outvoted.contains(&peer)
+    }
+
+    /// Returns whether this peer is outvoted, and a voter that is not could lead instead.
+    pub(crate) fn must_not_lead(&self) -> bool {
+        let may_lead = |other: &Peer| other.role() != PeerRole::Learner && !self.is_outvoted(other.id);
+        self.is_outvoted(self.meta.peer.id) && self.meta.region.peers.iter().any(may_lead)
+    }
+
+    /// Returns whether PD is to see `follower` as pending, and so give it no leadership. PD replaces a lost peer only if
+    /// a quorum is not pending.
+    pub(super) fn is_pending_verdict(&self, follower: &Peer) -> bool {
+        let is_live = |id| id == self.meta.peer.id || self.responsive_followers().any(|other| other == id);
+        self.is_outvoted(follower.id)
+            && follower.role() != PeerRole::Learner
+            && follower.id != self.meta.peer.id
+            && is_quorum(&self.meta.region, |id| !self.is_outvoted(id) && is_live(id))
+    }
+
+    /// Returns whether the verdicts let a snapshot pass between two peers of the region.
+    pub(crate) fn allows_snapshot(&self, ctx: &ShardContext, from: u64, to: u64) -> bool {
+        let region = &self.meta.region;
+        let store = |id| region.peers.iter().find(|peer| peer.id == id).map_or(0, |peer| peer.store_id);
+        ctx.verdicts.borrow().allows_snapshot(region, store(from), store(to))
+    }
+
+    /// Returns whether this leader may change its region to `next`. An outvoted leader keeps all that could succeed it.
+    pub(crate) fn allows_peers(&self, ctx: &ShardContext, next: &Region) -> bool {
+        let peers = &self.meta.region.peers;
+        let role = |peer: &Peer| next.peers.iter().find(|other| other.id == peer.id).map(Peer::role);
+        let removed: Vec<u64> = peers.iter().filter(|peer| role(peer).is_none()).map(|peer| peer.store_id).collect();
+        let is_lost_successor = |peer: &Peer| {
+            !self.is_outvoted(peer.id) && peer.role() == PeerRole::Voter && role(peer) != Some(PeerRole::Voter)
+        };
+        ctx.verdicts.borrow().allows_removal(&self.meta.region, &removed)
+            && !(self.is_outvoted(self.meta.peer.id) && peers.iter().any(is_lost_successor))
+    }
+}
