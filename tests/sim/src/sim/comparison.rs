@@ -19,7 +19,7 @@ use super::{invariants, operators};
 const KEY: &[u8] = b"deleted";
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
-async fn connect() -> Option<PdClient> {
+pub(super) async fn connect() -> Option<PdClient> {
     let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();
     PdClient::connect(&endpoints, Default::default()).await.ok()
 }
@@ -49,6 +49,7 @@ impl Cluster {
         });
         self.run_for(Duration::from_secs(6));
         assert_eq!(self.differences(), [], "seed {seed}");
+        self.lead_key_from(usize::from(is_leader));
         self.revive_key(1);
         self.wait_for_finding(1);
 
@@ -61,7 +62,6 @@ impl Cluster {
         assert!(self.submit_until(RECOVERY_LIMIT, &split, is_split), "seed {seed}: no split");
         self.wait_for_finding(1);
 
-        self.lead_key_from(usize::from(is_leader));
         assert!(matches!(self.rebuild(0, None), Err(RebuildError::InMajority(_))), "seed {seed}");
         assert_eq!(self.rebuild(1, None).expect("a rebuild"), Rebuilt { was_replaced: true, remaining: None });
         is_writing.set(false);
@@ -151,11 +151,11 @@ impl Cluster {
         assert!(is_found, "seed {}: the passes make no progress", self.seed);
     }
 
-    fn serving_store_of(&self, index: usize) -> u64 {
+    pub(super) fn serving_store_of(&self, index: usize) -> u64 {
         self.nodes[index].serving_store.load(Ordering::Relaxed)
     }
 
-    fn crash_all_nodes(&mut self) {
+    pub(super) fn crash_all_nodes(&mut self) {
         for index in 0..self.nodes.len() {
             self.kill(index);
             self.restart_node(index);

@@ -66,6 +66,8 @@ features! {
     IdlePeriods 30,
     /// Replicas compare their data every few seconds.
     Comparison 35,
+    /// At first one replica has a lost, surplus or changed key, until an administrator follows the advice.
+    OddReplica 20,
     /// An administrator rebuilds replicas, so that snapshots replace the data of running peers.
     Rebuilds 35,
     /// Five nodes, with three or five voters.

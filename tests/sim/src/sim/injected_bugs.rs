@@ -132,6 +132,7 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         | InjectedBug::LogFileNamesCollide => &[Transactions, Tables, Operators, LogBackup],
         InjectedBug::LogOmitsGaps => &[Tables, Imports, Backups, LogBackup],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
+        InjectedBug::VerdictIgnored => &[Raw, Operators, OddReplica],
         InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],
         InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],
         InjectedBug::RepairWaitIgnoresProgress => &[Raw, SstCorruption, Throttling],

@@ -33,6 +33,8 @@ mod many_cores_scenarios;
 pub mod mixed;
 mod multi_step_faults;
 mod node_config;
+mod odd_replica;
+mod odd_replica_scenarios;
 mod operators;
 mod partial_failures;
 mod pd_group;

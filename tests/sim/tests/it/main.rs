@@ -5,6 +5,7 @@ mod comparison;
 mod import_quorum;
 mod many_cores;
 mod mixed;
+mod odd_replicas;
 mod pd_cancellation;
 mod pd_heartbeats;
 mod repair;

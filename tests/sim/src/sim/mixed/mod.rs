@@ -11,6 +11,7 @@ mod careless_gc;
 mod corruption;
 mod coverage;
 mod lasting_faults;
+mod odd_round;
 mod progress;
 pub(super) mod rebuilds;
 mod rounds;
@@ -159,11 +160,16 @@ impl Mix {
 
 impl Cluster {
     fn run_mixed(mut self, rounds: &[Option<Fault>]) -> Report {
-        let differences = server::differences_found();
+        let mut differences = server::differences_found();
         self.draw_node_settings();
         self.set_up();
+        let versions = self.plan.has(Feature::OddReplica).then(|| self.make_odd_replica());
         let (history, stop) = (self.history(), Rc::default());
         let clients = self.start_mixed_clients(&history, &stop);
+        if let Some(versions) = versions {
+            self.run_odd_round(&versions);
+            differences = server::differences_found();
+        }
         self.run_rounds(rounds);
         stop.set(true);
         self.heal();

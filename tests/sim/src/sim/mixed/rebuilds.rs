@@ -10,6 +10,8 @@ use proto::rpc::{self, Channel as _, Status};
 use shard::consistency::protocol::{Method, ReplicaRequest};
 
 use crate::client::{Client, call_context};
+use crate::sim::Feature;
+use crate::sim::comparison::connect;
 use crate::sim::pd_group::PD_ENDPOINTS;
 use crate::sim::workload::{Blocked, History, count};
 
@@ -19,12 +21,21 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn run(mut prng: Prng, history: Rc<History>, stop: Rc<Cell<bool>>) {
     while !stop.get() {
         executor::sleep(Duration::from_millis(500)).await;
-        if history.blocked.get() == Blocked::Nothing && prng.one_in(5) {
+        if history.blocked.get() == Blocked::Nothing
+            && prng.one_in(5)
+            && (!history.plan.has(Feature::OddReplica) || has_no_finding().await)
+        {
             // The next attempt follows an error.
             drop(rebuild_some(&mut prng).await);
         }
     }
     count(&history.workers_done);
+}
+
+/// A rebuild overrides a verdict, so a random one could erase either version.
+async fn has_no_finding() -> bool {
+    let Some(pd) = connect().await else { return false };
+    pd.differences().await.is_ok_and(|found| found.is_empty())
 }
 
 /// Rebuilds the replicas of one store from those of another, in the regions that can spare one.
