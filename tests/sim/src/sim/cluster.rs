@@ -542,7 +542,15 @@ impl Cluster {
 
     /// Waits until all replicas are equal. Returns the number of regions and of replicas.
     fn wait_until_equal(&self) -> (u64, u64) {
-        self.run_until_ok(CONVERGENCE_LIMIT, invariants::compare)
+        let due = Cell::new(self.sim.now() + RECOVERY_LIMIT);
+        self.run_until_ok(CONVERGENCE_LIMIT, |views| {
+            // The slow snapshot of a rebuild can bring dropped rows back after the replicas were equal.
+            if self.plan.has(Feature::DestroyRange) && self.sim.now() >= due.get() {
+                self.txns.iter().for_each(|txns| self.block_on(RECOVERY_LIMIT, txns.destroy_dropped_tables()));
+                due.set(self.sim.now() + RECOVERY_LIMIT);
+            }
+            invariants::compare(views)
+        })
     }
 
     /// Waits until all nodes serve and `check` succeeds.
