@@ -107,7 +107,7 @@ pub(crate) struct Proposals {
     /// The term and the last log index at the last call of `abandon_waiters`. The failed requests have released their
     /// latches and the concurrency manager's memory locks, although their entries may still be applied. The peer
     /// therefore serves nothing in that term until it has applied up to that index.
-    abandoned_up_to: Option<(u64, u64)>,
+    abandoned_up_to: Option<Box<(u64, u64)>>,
     /// The `start_ts` of the last finished flashback. An older PrepareFlashback is not proposed.
     pub(crate) last_flashback_ts: u64,
 }
@@ -318,7 +318,9 @@ impl PeerState {
     /// Returns whether this peer is the leader and has applied every write that a client may have seen succeed.
     pub(crate) fn can_serve(&self) -> bool {
         let is_settled = |(term, index): (u64, u64)| term != self.role.term || self.raft.applied() >= index;
-        self.is_leader() && self.role.readable && self.proposals.abandoned_up_to.is_none_or(is_settled)
+        self.is_leader()
+            && self.role.readable
+            && self.proposals.abandoned_up_to.as_deref().copied().is_none_or(is_settled)
     }
 
     /// Returns the leader hint for clients.
@@ -379,7 +381,7 @@ impl PeerState {
     /// Fails the pending reads, the requests that are safe to retry, and the other writes whose deadline has passed.
     /// This peer may still apply the entries of those requests; see `abandoned_up_to`.
     pub(crate) fn abandon_waiters(&mut self) {
-        self.proposals.abandoned_up_to = Some((self.role.term, self.raft.last_index()));
+        self.proposals.abandoned_up_to = Some(Box::new((self.role.term, self.raft.last_index())));
         self.lease.fail_reads(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
         self.abandon_writes(executor::now(), true);
     }
