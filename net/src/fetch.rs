@@ -6,7 +6,7 @@ use crate::tls::{Alpn, Tls};
 use bytes::Bytes;
 use executor::io::{AsyncRead, AsyncWrite, ReadBuf};
 use http::Request;
-use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST};
+use http::header::{CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, WARNING};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::rt::ReadBufCursor;
 use std::error::Error;
@@ -68,7 +68,9 @@ async fn exchange(
         let (head, body) = response.await?.into_parts();
         let content_type = head.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let body = Limited::new(body, BODY_BYTES_MAX).collect().await?.to_bytes();
-        Ok(HttpResponse::new(head.status.as_u16(), content_type, body))
+        let texts = head.headers.get_all(WARNING).iter().filter_map(|value| value.to_str().ok()?.split('"').nth(1));
+        let warnings = texts.map(str::to_owned).collect();
+        Ok(HttpResponse { warnings, ..HttpResponse::new(head.status.as_u16(), content_type, body) })
     });
     // The connection reports its errors through the response.
     let mut connection = Some(connection);

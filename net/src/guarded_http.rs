@@ -50,7 +50,7 @@ impl Guarded {
 }
 
 /// Returns the method and the path. A key can appear only after the segment `key`, or in the query.
-fn describe(request: &HttpRequest) -> String {
+pub(crate) fn describe(request: &HttpRequest) -> String {
     let path = request.path.find("/key/").map_or(&request.path[..], |at| &request.path[..at + "/key".len()]);
     format!("{} {path}", request.method).chars().take(PATH_CHARS_MAX).collect()
 }

@@ -83,8 +83,9 @@ impl Cluster {
         let request_line = (request.method, path.as_str());
         // A list of regions may have hundreds of megabytes.
         let timeout = if path.contains("/regions") { 24 * RPC_TIMEOUT } else { RPC_TIMEOUT };
-        let HttpResponse { status, body, .. } =
+        let HttpResponse { status, body, warnings, .. } =
             net::fetch(&self.pd_url, self.channels.tls.as_ref(), request_line, body.as_bytes(), timeout).await?;
+        warnings.iter().for_each(|warning| super::console::note(&format!("PD {warning}")));
         let value = serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).trim().into());
         if status == 200 {
             return Ok(value);

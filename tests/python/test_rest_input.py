@@ -1,6 +1,7 @@
-"""Each REST parameter, body field and field of a rule file is honoured or refused."""
+"""Each REST parameter, body field and field of a rule file is honoured, refused or warned about."""
 
 import json
+import re
 import time
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
@@ -16,13 +17,24 @@ RULE = {"group_id": "g", "id": "r", "role": "voter", "count": 1}
 EVICT = "evict-leader-scheduler"
 
 
-def request(address, line, body=None):
+def exchange(address, line, body=None):
     method, path = line.split()
     with closing(HTTPConnection(address, timeout=60)) as connection:
         text = body if body is None or isinstance(body, str) else json.dumps(body)
         connection.request(method, path if path.startswith("/") else f"/pd/api/v1/{path}", text)
         response = connection.getresponse()
-        return response.status, response.read().decode()
+        return response.status, response.read().decode(), response.headers.get_all("Warning", [])
+
+
+def request(address, line, body=None):
+    return exchange(address, line, body)[:2]
+
+
+def ignored(address, line, body=None):
+    """Returns the last word of each warning about a request that succeeds."""
+    status, text, warnings = exchange(address, line, body)
+    assert status == 200, (line, text)
+    return [re.fullmatch(r'299 basalt "ignored [a-z ]+ ([^"]+)"', warning)[1] for warning in warnings]
 
 
 def ok(address, line, body=None):
@@ -45,38 +57,26 @@ def stores(pd):
 @pytest.mark.parametrize(
     ("line", "body", "named"),
     [
-        ("GET stores?status=0", None, "status"),
         ("GET stores?state=gone", None, "gone"),
         ("GET stores/check?state=Up&state=gone", None, "gone"),
-        ("GET regions?limit=1", None, "limit"),
-        ("GET regions/key?key=a&key=b", None, "repeated"),
         ("GET regions/key?format=base64", None, "format"),
         ("GET regions/store/1?type=boss", None, "type"),
+        ("GET operators?object=1", None, "object"),
+        ("POST admin/recover", {"cluster_id": 1, "floors": {"timestamp": 1}}, "timestamp"),
+        ("POST scheduler-config/balance-leader-scheduler/config", {"batch": 2, "Ranges": ["a", "b"]}, "Ranges"),
         ("GET operators?kind=any", None, "kind"),
-        ("GET members?name=a", None, "name"),
-        ("GET /metrics?name=a", None, "name"),
-        ("GET stores", {"state": 1}, "state"),
-        ("DELETE operators?region_id=2", None, "region_id"),
-        ("POST config?ttl=5", {"leader-schedule-limit": 0}, "ttl"),
-        ("POST config", '{"merge-schedule-limit": 1, "merge-schedule-limit": 2}', "repeated"),
         ("POST config", {"schedule": {"schedulers-v2": [{"type": "shuffle-leader"}]}}, "shuffle-leader"),
         ("POST config", {"isolation-level": "rack"}, "location-labels"),
         ("POST config/replication-mode", {"replication-mode": "dr-auto-sync"}, "majority"),
-        ("POST config/rule", {**RULE, "label_constraints": [{"key": "a", "op": "notIn", "value": ["b"]}]}, "value"),
-        ("POST config/rules/batch", [{**RULE, "action": "add", "overide": True}], "overide"),
-        ("PATCH config/region-label/rules", {"delete": ["a"]}, "delete"),
-        ("POST stores/limit", {"rate": 1, "label": {"zone": "a"}}, "label"),
         ("POST stores/limit", {"rate": 1, "labels": {"zone": "nowhere"}}, "nowhere"),
         ("POST stores/limit", {"rate": 1, "type": 1}, "type"),
         ("POST regions/scatter", {"regions_id": ["2"]}, "regions_id"),
         ("POST regions/scatter", {"regions_id": [2], "start_key": "61"}, "either"),
         ("POST schedulers", {"name": "balance-leader-scheduler", "store_id": 1}, "store_id"),
         ("POST schedulers", {"name": EVICT, "store_id": 99, "ranges": ["a", "b"]}, "ranges"),
-        ("POST operators", {"name": "scatter-region", "region_id": 2, "store_id": 1}, "store_id"),
         ("POST operators", {"name": "split-region", "region_id": 99, "policy": "scan", "keys": ["61"]}, "usekey"),
         ("POST operators", {"name": "transfer-region", "to_store_ids": [1], "peer_roles": ["learner"]}, "peer_roles"),
         ("POST members", {"url": "", "learner": "true"}, "learner"),
-        ("POST /pd/api/v2/keyspaces", {"name": "a", "id": 7}, "id"),
     ],
 )
 def test_a_refusal_names_what_would_be_dropped_and_changes_nothing(pd, line, body, named):
@@ -84,6 +84,36 @@ def test_a_refusal_names_what_would_be_dropped_and_changes_nothing(pd, line, bod
     status, text = request(pd, line, body)
     assert status == 400 and named in text, text
     assert (ok(pd, "GET config"), ok(pd, "GET config/rules")) == before
+
+
+@pytest.mark.parametrize(
+    ("line", "body", "names"),
+    [
+        ("GET stores", None, []),
+        ("GET stores?_=17&state=0&_=18", None, ["_"]),
+        ("GET regions/key?key=a&key=b", None, ["key"]),
+        ("GET members?name=a", None, ["name"]),
+        ("GET /metrics?name=a", None, ["name"]),
+        ("GET stores", {"state": 1}, ["state"]),
+        ("GET stores", "not JSON", ["body"]),
+        ("GET stores", {'"\r\nX:\u00e9': 1}, ["%22%0D%0AX:%C3%A9"]),
+        ("GET stores", {f"{n}{'x' * 999}": 1 for n in range(99)}, [f"{n}{'x' * 63}" for n in range(8)]),
+        ("POST config/rules/batch", [{**RULE, "action": "del", "comment": {"by": ["me"]}}], ["comment"]),
+        ("POST config/replication-mode", {"replication-mode": "majority", "note": 1}, ["note"]),
+    ],
+)
+def test_unknown_input_is_accepted_with_a_warning(pd, line, body, names):
+    assert ignored(pd, line, body) == names
+
+
+def test_names_match_in_any_letter_case_and_the_last_value_counts(pd):
+    assert ignored(pd, "POST config/rule_group", '{"ID": "Go", "index": 2, "Index": 3}') == ["Index"]
+    assert ok(pd, "GET config/rule_group/Go")["index"] == 3
+    ok(pd, "DELETE config/rule_group/Go")
+    assert ignored(pd, "POST config/schedule", {"Merge-Schedule-Limit": 5}) == []
+    assert ok(pd, "GET config/schedule")["merge-schedule-limit"] == 5
+    assert "99" in request(pd, "POST operators", {"Name": "add-peer", "Region_ID": 99, "Store_ID": 99})[1]
+    assert ok(pd, "POST /pd/api/v2/keyspaces", {"Name": "a", "Config": {"Owner": "B"}})["config"]["Owner"] == "B"
 
 
 def test_what_stock_tools_send_is_accepted(pd):
@@ -103,7 +133,8 @@ def test_what_stock_tools_send_is_accepted(pd):
 
 def test_the_status_port_checks_its_parameters(stores):
     address = stores[0]["status_address"]
-    for line in "GET /status?shard=1", "GET /consistency?region=2&safe_point=now", "POST /config?persist=1":
+    assert ignored(address, "GET /status?shard=1") == ["shard"]
+    for line in "GET /consistency?region=2&safe_point=now", "POST /config?persist=1":
         assert request(address, line, {})[0] == 400, line
     assert ok(address, "GET /config?full=true") == ok(address, "GET /config")
     assert request(address, "GET /debug/pprof/profile?seconds=1")[0] == 404
@@ -201,6 +232,9 @@ def test_two_members_start_and_keep_a_priority_across_a_restart(tmp_path):
     with ExitStack() as stack:
         start(stack)
         wait_for("a change", lambda: Ctl(members["a"]).run("member", "leader_priority", "b", "-3").returncode == 0)
+        for address in members.values():
+            wait_for("a warning", lambda at=address: exchange(at, "POST config/rule_group", {"id": "g", "tag": 1})[2])
+        wait_for("a log line", lambda: "unknown field tag" in (tmp_path / "log").read_text())
     with ExitStack() as stack:
         start(stack)
         assert [member["leader_priority"] for member in ok(members["a"], "GET members")["members"]] == [0, -3]

@@ -5,7 +5,7 @@ use crate::memory::BodyCharge;
 use crate::server::CoreShared;
 use crate::server::shared::Client;
 use bytes::{Bytes, BytesMut};
-use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, WARNING};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use proto::rpc::LocalFuture;
@@ -53,12 +53,14 @@ pub struct HttpResponse {
     pub content_type: String,
     /// The body.
     pub body: Bytes,
+    /// The texts of the `Warning` headers, in printable ASCII without `"` and `\`.
+    pub warnings: Vec<String>,
 }
 
 impl HttpResponse {
     /// Creates a response.
     pub fn new(status: u16, content_type: &str, body: impl Into<Bytes>) -> HttpResponse {
-        HttpResponse { status, content_type: content_type.to_owned(), body: body.into() }
+        HttpResponse { status, content_type: content_type.to_owned(), body: body.into(), warnings: Vec::new() }
     }
 
     /// Creates a plain-text response.
@@ -82,6 +84,10 @@ impl HttpResponse {
         *response.status_mut() = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         if let Ok(content_type) = HeaderValue::try_from(self.content_type) {
             response.headers_mut().insert(CONTENT_TYPE, content_type);
+        }
+        // 299 is the code of a "miscellaneous persistent warning" (RFC 7234, section 5.5).
+        for warning in self.warnings.iter().flat_map(|text| HeaderValue::try_from(format!("299 basalt \"{text}\""))) {
+            response.headers_mut().append(WARNING, warning);
         }
         response.headers_mut().insert(CONTENT_LENGTH, len.into());
         response

@@ -1,8 +1,8 @@
-//! The parameters and body fields of every REST route. A member refuses all others before it runs the handler.
+//! The parameters and body fields of every REST route. A member removes all others, with a warning.
 
 use net::HttpRequest;
-use net::input::Shape::{Any, Bool, Extended, List, Object, Text, Unsigned};
-use net::input::{Fields, Input, OTHER, Param, Shape};
+use net::input::Shape::{Any, Bool, Extended, List, Object, Refused, Text, Unsigned};
+use net::input::{Fields, Input, OTHER, OTHER_NAME, Param, Shape};
 use serde_json::Value;
 
 /// The JSON of a placement rule.
@@ -18,6 +18,8 @@ pub const WATERMARKS_SHAPE: Shape = Object(&[
     ("timestamp_ms", Unsigned),
     ("observed_at_ms", Unsigned),
     ("txn_safe_point", Unsigned),
+    // Without a misspelt bound, PD would allocate IDs or timestamps twice.
+    (OTHER, Refused),
 ]);
 
 const RULE: Fields = &[
@@ -47,7 +49,7 @@ const LABEL_RULE: Shape = Object(&[
 ]);
 const STRINGS: Shape = Object(&[(OTHER, Text)]);
 const STORE_LIMIT: Fields = &[("rate", Any), ("type", Text)];
-const SCHEDULER: Fields = &[("name", Text), ("store_id", Any)];
+const SCHEDULER: Fields = &[("name", Text), ("store_id", Any), ("ranges", Refused)];
 const STORE_LIMITS: Shape = Object(&[(OTHER, Object(&[("add-peer", Any), ("remove-peer", Any)]))]);
 const SCHEDULERS: Shape =
     List(&Object(&[("type", Text), ("args", List(&Text)), ("disable", Bool), ("args-payload", Text)]));
@@ -57,7 +59,7 @@ const SETTINGS: Fields = &[
     ("schedule.store-limit", STORE_LIMITS),
     ("schedulers-v2", SCHEDULERS),
     ("schedule.schedulers-v2", SCHEDULERS),
-    (OTHER, Any),
+    (OTHER_NAME, Any),
 ];
 const HOT_HISTORY_FILTER: Shape = Object(&[
     ("start_time", Any),
@@ -147,7 +149,7 @@ fn read(path: &[&str]) -> Input {
         // These two lists are empty under every filter.
         ["hotspot", "buckets"] => &[("region_id", Param::Repeated(&Param::Unsigned))],
         ["hotspot", "regions", "history"] => return Input::body(HOT_HISTORY_FILTER),
-        ["operators"] => &[("kind", Param::Repeated(&OPERATOR_KINDS))],
+        ["operators"] => &[("kind", Param::Repeated(&OPERATOR_KINDS)), ("object", Param::Refused)],
         ["operators", "records"] => &[("from", Param::Unsigned)],
         ["schedulers"] => &[("status", Param::Text), ("timestamp", Param::Switch)],
         ["config", "region-label", "rules", "ids"] => return Input::body(List(&Text)),
@@ -179,11 +181,13 @@ fn post(path: &[&str], body: &[u8]) -> Option<Input> {
         ["scheduler-config", pd_core::schedule::EVICT_LEADER, "config"] => {
             Input::body(Extended(SCHEDULER, &[("batch", Any)]))
         }
-        ["scheduler-config", _, "config"] => fields(&[("batch", Any)]),
+        ["scheduler-config", _, "config"] => fields(&[("batch", Any), ("ranges", Refused)]),
         ["admin", "log"] => Input::body(Text),
         ["admin", "base-alloc-id"] => fields(&[("id", Any)]),
         ["admin", "reset-ts"] => fields(&[("tso", Text), ("force-use-larger", Bool)]),
-        ["admin", "recover"] => fields(&[("cluster_id", Unsigned), ("floors", WATERMARKS_SHAPE), ("keyspaces", Any)]),
+        ["admin", "recover"] => {
+            fields(&[("cluster_id", Unsigned), ("floors", WATERMARKS_SHAPE), ("keyspaces", Any), (OTHER, Refused)])
+        }
         ["admin", "unsafe", "remove-failed-stores"] => {
             fields(&[("stores", List(&Any)), ("auto-detect", Bool), ("timeout", Any)])
         }
@@ -194,7 +198,10 @@ fn post(path: &[&str], body: &[u8]) -> Option<Input> {
 /// Refuses no path with 404, which TiDB takes for success.
 fn config_change(method: &str, path: &[&str]) -> Input {
     match (method, path) {
-        ("POST", []) => Input { query: &[TTL], body: Extended(&[("schedule", Object(SETTINGS))], SETTINGS) },
+        ("POST", []) => Input {
+            query: &[TTL],
+            body: Extended(&[("schedule", Object(SETTINGS)), ("replication", Object(SETTINGS))], SETTINGS),
+        },
         ("POST", ["schedule" | "replicate"]) => Input { query: &[TTL], body: Object(SETTINGS) },
         ("POST", ["replication-mode"]) => {
             fields(&[("replication-mode", Text), ("dr-auto-sync", Any), ("set", Object(SETTINGS))])
@@ -216,10 +223,16 @@ fn config_change(method: &str, path: &[&str]) -> Input {
     }
 }
 
+/// Returns a field of a body that has not been admitted, so that its name may have any letter case.
+pub(super) fn field(body: &[u8], name: &str) -> Option<Value> {
+    let fields: serde_json::Map<String, Value> = serde_json::from_slice(body).ok()?;
+    fields.into_iter().rfind(|(own, _)| own.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+}
+
 /// Returns the shape of the operator that `body` names. The handler checks the types.
 fn operator(body: &[u8]) -> Shape {
     let on_region = |more| Extended(&[("name", Any), ("region_id", Any)], more);
-    match serde_json::from_slice::<Value>(body).unwrap_or_default()["name"].as_str().unwrap_or_default() {
+    match field(body, "name").unwrap_or_default().as_str().unwrap_or_default() {
         "transfer-leader" => on_region(&[("to_store_id", Any)]),
         "transfer-region" => on_region(&[("to_store_ids", Any), ("peer_roles", Any)]),
         "transfer-peer" => on_region(&[("from_store_id", Any), ("to_store_id", Any)]),

@@ -21,8 +21,8 @@ pub(crate) fn post_log_level(config: &PdConfig, request: &HttpRequest) -> HttpRe
 pub(crate) fn follow_log_level(config: &PdConfig, request: &HttpRequest) {
     if request.method == "POST"
         && request.path.trim_end_matches('/') == "/pd/api/v1/config"
-        && let Some(level) = json_body::<Value>(request).unwrap_or_default().get(LOG_LEVEL)
-        && let Err(failure) = set_log_level(config, level)
+        && let Some(level) = super::inputs::field(&request.body, LOG_LEVEL)
+        && let Err(failure) = set_log_level(config, &level)
     {
         tracing::warn!(reason = failure.text, "failed to change the log level");
     }

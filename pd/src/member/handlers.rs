@@ -176,6 +176,7 @@ impl Members for MembersHandler {
             status: response.status.into(),
             content_type: response.content_type,
             body: response.body,
+            warnings: response.warnings,
         })
     }
 }

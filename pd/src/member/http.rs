@@ -24,17 +24,17 @@ pub(crate) struct RestHandler {
 }
 
 impl HttpHandler for RestHandler {
-    fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
+    fn handle(&self, mut request: HttpRequest) -> LocalFuture<HttpResponse> {
         let (member, net) = (Rc::clone(&self.member), Rc::clone(&self.net));
         Box::pin(async move {
             if request.method == "GET" && request.path == "/metrics" {
-                if let Err(reason) = Input::NONE.check(&request) {
-                    return error(400, &reason);
-                }
+                // A route without inputs refuses nothing.
+                let warnings = Input::NONE.admit(&mut request).unwrap_or_default();
                 if let Some(tls) = &member.config.server.tls {
                     tls.refresh().await;
                 }
-                return HttpResponse::new(200, "text/plain; version=0.0.4", super::metrics::render(&member, &net));
+                let text = super::metrics::render(&member, &net);
+                return HttpResponse { warnings, ..HttpResponse::new(200, "text/plain; version=0.0.4", text) };
             }
             if request.method == "GET"
                 && let Some(file) = crate::console::file(&request.path)
@@ -92,7 +92,12 @@ async fn forward_to_leader(member: &Member, leader: u64, request: HttpRequest) -
             if status == 200 {
                 http::process::follow_log_level(&member.config, &request);
             }
-            HttpResponse { status, content_type: response.content_type, body: response.body }
+            HttpResponse {
+                status,
+                content_type: response.content_type,
+                body: response.body,
+                warnings: response.warnings,
+            }
         }
         Err(status) => error(503, &format!("failed to forward the request to the leader: {status}")),
     }
@@ -106,8 +111,9 @@ async fn handle_locally(member: &Rc<Member>, request: &HttpRequest) -> HttpRespo
     let path = request.path.trim_end_matches('/');
     let parts: Vec<&str> = path.split('/').skip(1).collect();
     let Some(input) = http::inputs::of_route(request, &parts) else { return error(404, "404 page not found") };
-    match input.check(request) {
-        Ok(()) => route(member, request, &parts).await,
+    let mut admitted = request.clone();
+    match input.admit(&mut admitted) {
+        Ok(warnings) => HttpResponse { warnings, ..route(member, &admitted, &parts).await },
         // Tools probe for routes, and take only 404 for their absence.
         Err(reason) if request.method == "GET" => {
             let response = route(member, request, &parts).await;

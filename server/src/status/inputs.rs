@@ -3,8 +3,8 @@
 use net::HttpRequest;
 use net::input::{Input, Param, Shape};
 
-/// Refuses a parameter or a field that the route would not read. Passes an unknown route, which gets 404 or 405.
-pub(super) fn check(request: &HttpRequest) -> Result<(), String> {
+/// Applies [`Input::admit`]. Passes an unknown route, which gets 404 or 405.
+pub(super) fn admit(request: &mut HttpRequest) -> Result<Vec<String>, String> {
     let input = match (request.method.as_str(), request.path.as_str()) {
         ("GET", "/metrics" | "/status" | "/survey" | "/engine_type") => Input::NONE,
         ("GET", "/consistency") => Input::query(&[("region", Param::Unsigned), ("safe_point", Param::Unsigned)]),
@@ -14,7 +14,7 @@ pub(super) fn check(request: &HttpRequest) -> Result<(), String> {
         ("GET", "/config") => Input::query(&[("full", Param::Switch)]),
         // The configuration refuses an unknown key itself.
         ("POST", "/config") => Input { query: &[("persist", Param::Switch)], body: Shape::Any },
-        _ => return Ok(()),
+        _ => return Ok(Vec::new()),
     };
-    input.check(request)
+    input.admit(request)
 }

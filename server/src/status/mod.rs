@@ -89,33 +89,37 @@ pub(crate) async fn serve(
 }
 
 impl HttpHandler for Status {
-    fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
+    fn handle(&self, mut request: HttpRequest) -> LocalFuture<HttpResponse> {
         let status = self.clone();
         Box::pin(async move {
-            if let Err(reason) = inputs::check(&request) {
-                return HttpResponse::text(400, reason + "\n");
-            }
-            if let Some(source) = status.node.config.source.as_deref().filter(|_| request.path == "/config") {
-                return status.config(source, &request).await;
-            }
-            if request.method != "GET" {
-                return HttpResponse::text(405, "only GET is supported\n");
-            }
-            match request.path.as_str() {
-                "/metrics" => HttpResponse::text(200, status.metrics().await),
-                "/consistency" => status.compute_hash(&request.query).await,
-                "/region" => status.region(&request.query).await,
-                "/status" => HttpResponse::json(200, to_json(&status.report().await)),
-                "/survey" => HttpResponse::json(200, to_json(&status.survey().await)),
-                "/ready" => status.ready(),
-                "/engine_type" => HttpResponse::text(200, "raft-kv"),
-                "/" => HttpResponse::html(page(&status.report().await)),
-                _ => HttpResponse::text(
-                    404,
-                    "unknown path; try /, /metrics, /status, /ready, /config, /region?region=ID or /consistency?region=ID\n",
-                ),
+            match inputs::admit(&mut request) {
+                Ok(warnings) => HttpResponse { warnings, ..route(&status, request).await },
+                Err(reason) => HttpResponse::text(400, reason + "\n"),
             }
         })
+    }
+}
+
+async fn route(status: &Status, request: HttpRequest) -> HttpResponse {
+    if let Some(source) = status.node.config.source.as_deref().filter(|_| request.path == "/config") {
+        return status.config(source, &request).await;
+    }
+    if request.method != "GET" {
+        return HttpResponse::text(405, "only GET is supported\n");
+    }
+    match request.path.as_str() {
+        "/metrics" => HttpResponse::text(200, status.metrics().await),
+        "/consistency" => status.compute_hash(&request.query).await,
+        "/region" => status.region(&request.query).await,
+        "/status" => HttpResponse::json(200, to_json(&status.report().await)),
+        "/survey" => HttpResponse::json(200, to_json(&status.survey().await)),
+        "/ready" => status.ready(),
+        "/engine_type" => HttpResponse::text(200, "raft-kv"),
+        "/" => HttpResponse::html(page(&status.report().await)),
+        _ => HttpResponse::text(
+            404,
+            "unknown path; try /, /metrics, /status, /ready, /config, /region?region=ID or /consistency?region=ID\n",
+        ),
     }
 }
 
