@@ -58,6 +58,23 @@ groups:
         annotations:
           summary: "Store {{ $labels.store }} at {{ $labels.address }} is down, and PD is replacing its replicas"
 
+  # These cover every check of `basalt ctl health`. The other groups fire sooner for the most urgent ones.
+  - name: basalt-health
+    rules:
+      - alert: BasaltUnhealthy
+        expr: max by (cluster, kind) (pd_health_findings{level="problem"}) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.cluster }} has the problem {{ $labels.kind }}; run basalt ctl health"
+
+      - alert: BasaltNeedsAttention
+        expr: max by (cluster, kind) (pd_health_findings{level="warning"}) > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.cluster }} has the warning {{ $labels.kind }}; run basalt ctl health"
+
   - name: basalt-storage
     rules:
       - alert: BasaltDiskFull

@@ -5,6 +5,7 @@
 
 mod clearance;
 mod client;
+mod conditions;
 mod cores;
 mod differences;
 mod error;
@@ -24,6 +25,7 @@ mod watermarks;
 
 pub use clearance::{Clearance, GcPoints, Obstacle};
 pub use client::PdClient;
+pub use conditions::Conditions;
 pub use differences::{Difference, ReplicaHash};
 pub use error::PdClientError;
 pub use gc_keys::{GcKey, GcKeyKind};

@@ -55,15 +55,20 @@ interface SlowRequest {
   lock: { start_ts: string; key: string; primary: string } | null;
 }
 
+interface ReportedFinding {
+  kind: string;
+  is_problem: boolean;
+  ids: number[];
+  message: string;
+}
+
 interface State {
   cluster_id: string;
   version: string;
   leader: string;
   low_space_ratio: number;
   regions: number;
-  unhealthy_regions: { unavailable: number; under_replicated: number; leaderless: number } | null;
-  differences?: string[];
-  notices?: { kind: string; is_problem: boolean; message: string }[];
+  findings?: ReportedFinding[];
   stores: Store[];
   operators: { count: number; first: string[] };
   points: Point[];

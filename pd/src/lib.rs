@@ -14,11 +14,13 @@
 //!
 //! This crate never decodes a key, reads a clock except through the executor, or exposes a change that is not durable.
 
+mod byte_size;
 mod clock;
 mod config;
 mod console;
 mod error;
 mod grpc;
+pub mod health;
 mod http;
 mod leader;
 mod member;

@@ -12,6 +12,13 @@ pub(super) async fn explain(request: &PdRequest, response: &Value, cluster: &Clu
     if request.format == Format::Stores && items(&response["stores"]).any(may_lead_more) {
         note("`?` marks what PD has yet to learn from heartbeats, as after its restart; repeat the command");
     }
+    // The list itself stays one name per line, for scripts.
+    if (request.method, request.path.as_str()) == ("GET", "/schedulers") {
+        match Box::pin(super::health::scheduling::inspect(cluster)).await {
+            Ok(facts) => facts.check().iter().for_each(|finding| note(&finding.message)),
+            Err(error) => note(&format!("failed to check for pauses and evictions: {error}")),
+        }
+    }
     if request.path.starts_with("/regions/replicated") && response == "PENDING" {
         note("a rule cannot be met: no connected store with free space suits it, or its leader's store is unavailable");
         // The command has its result even if this request fails.

@@ -18,3 +18,16 @@ tests:
         exp_samples:
           - {labels: '{cluster="bad",alertname="BasaltComparisonStuck"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltReplicaDiffers"}', value: 1}
+
+  - name: health
+    interval: 4m
+    input_series:
+      - {series: 'pd_health_findings{cluster="bad",kind="safe-point-stuck",level="problem"}', values: 1x100}
+      - {series: 'pd_health_findings{cluster="bad",kind="leaders-evicted",level="warning"}', values: 1x100}
+      - {series: 'pd_health_findings{cluster="good",kind="leaders-evicted",level="warning"}', values: _x50 1x50}
+    promql_expr_test:
+      - expr: count by (cluster, alertname, kind) (ALERTS{alertstate="firing"})
+        eval_time: 380m
+        exp_samples:
+          - {labels: '{cluster="bad",alertname="BasaltUnhealthy",kind="safe-point-stuck"}', value: 1}
+          - {labels: '{cluster="bad",alertname="BasaltNeedsAttention",kind="leaders-evicted"}', value: 1}

@@ -7,6 +7,7 @@ import pytest
 from client.answers import is_empty
 from client.patience import wait_for
 from client.protos import kv
+from test_health import verdicts
 
 KEYS = [b"key-%03d" % number for number in range(64)]
 MARK = os.urandom(4096)
@@ -103,6 +104,7 @@ def test_a_node_starts_with_a_corrupt_sst_that_rocksdb_does_not_name(start, fold
     flip_bit(path, path.read_bytes().rindex(b"column.family.id"))
     with start("properties") as cluster:
         wait_for("the scrub", lambda: cluster.stores[0].metric("basalt_shard_corrupt_ranges") == 1)
+        wait_for("the finding", lambda: all("store-corrupt" in kinds for kinds in verdicts(cluster.pd_address)))
 
 
 def test_a_node_does_not_start_with_a_corrupt_manifest(start, folder):

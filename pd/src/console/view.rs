@@ -3,18 +3,15 @@
 //! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits. With redaction,
 //! every key is `?`.
 
-use crate::leader::LeaderState;
+use crate::health::Finding;
 use crate::leader::history::requests::SlowEntry;
-use crate::leader::recovery::recovery_notice;
 use crate::leader::regions::health::differences;
 use crate::leader::stores::liveness::store_status;
+use crate::leader::{LeaderState, findings};
 use base::redact::{self, Mode};
-use bytes::Bytes;
 use pd_client::Notice;
 use pd_core::schedule::load::{HotPeer, StoreLoad};
-use pd_core::state::GcScope;
 use proto::metapb::{self, StoreState};
-use proto::mvccpb::KeyValue;
 use proto::{ClusterLevels, Level, Release};
 use serde_json::{Value, json};
 
@@ -43,6 +40,8 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
         "leader": leader_state.identity.name,
         "low_space_ratio": leader_state.scheduler().config().low_space_ratio,
         "regions": leader_state.regions.tree().len(),
+        "findings": redacted_findings(leader_state),
+        // A member of release 0.3.0 serves a page that derives its own findings from these three.
         "unhealthy_regions": unhealthy,
         "differences": differences(leader_state).iter().map(ToString::to_string).collect::<Value>(),
         "notices": notices(leader_state),
@@ -75,17 +74,16 @@ fn message(text: &str) -> String {
 }
 
 fn notices(leader_state: &LeaderState) -> Vec<Notice> {
-    let state = leader_state.peek();
-    let records = Notice::PREFIXES.into_iter().flat_map(|prefix| state.space().prefix(prefix.as_bytes()));
-    let pairs = records.map(|(key, record)| KeyValue {
-        key: Bytes::copy_from_slice(key),
-        value: record.value.clone(),
-        ..Default::default()
-    });
-    let notices = Notice::collect(&pairs.collect::<Vec<_>>(), executor::unix_time().millis());
-    let barriers = state.gc_state(GcScope::CLUSTER, leader_state.clock.now()).barriers;
-    let recovery = barriers.iter().find_map(|barrier| recovery_notice(&barrier.id, barrier.expires_at));
-    notices.into_iter().map(|notice| Notice { message: message(&notice.message), ..notice }).chain(recovery).collect()
+    let notices = findings::notices(leader_state).into_iter();
+    notices.map(|notice| Notice { message: message(&notice.message), ..notice }).collect()
+}
+
+fn redacted_findings(leader_state: &LeaderState) -> Vec<Finding> {
+    // Only the findings without IDs can quote a key.
+    let redacted = |found: Finding| {
+        if found.ids.is_empty() { Finding { message: message(&found.message), ..found } } else { found }
+    };
+    findings::findings(leader_state).into_iter().map(redacted).collect()
 }
 
 fn describe_store(leader_state: &LeaderState, store: &metapb::Store, level: Level) -> Value {

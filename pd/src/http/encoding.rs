@@ -26,25 +26,6 @@ pub(super) fn unhex(digits: &[u8]) -> Option<Bytes> {
     hex::decode(digits).ok().map(Bytes::from)
 }
 
-/// Formats a size with four significant digits, such as `1.8TiB`.
-pub(super) fn byte_size(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
-    let (mut value, mut unit) = (bytes as f64, 0);
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    let digits = match value {
-        1000.0.. => 0,
-        100.0.. => 1,
-        10.0.. => 2,
-        _ => 3,
-    };
-    let text = format!("{value:.digits$}");
-    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
-    format!("{text}{}", UNITS[unit])
-}
-
 /// Formats a time in UTC with nine fractional digits, such as `2026-08-05T12:00:00.000000001Z`.
 pub(super) fn rfc3339(time: UnixTime) -> String {
     let time = jiff::Timestamp::from_nanosecond(time.0.into()).expect("u64 nanoseconds end in the year 2554");
@@ -54,6 +35,7 @@ pub(super) fn rfc3339(time: UnixTime) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::byte_size::byte_size;
     use pd_core::schedule::duration;
     use std::time::Duration;
 

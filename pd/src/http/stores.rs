@@ -1,8 +1,9 @@
 //! `/stores`, `/store` and `/labels`.
 
-use super::encoding::{Query, byte_size, rfc3339};
+use super::encoding::{Query, rfc3339};
 use super::regions::parse_id;
 use super::{Failure, Reply, json_body, ok};
+use crate::byte_size::byte_size;
 use crate::leader::LeaderState;
 use crate::leader::scheduling::change_settings;
 use crate::leader::stores::StoreStatsEntry;
@@ -267,6 +268,10 @@ fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
     let mut status = status(&report, store.last_heartbeat, totals, leader_state.settings().weight(store.id));
+    // The state's name hides that a store which is being removed sends no heartbeats.
+    if leader_state.stores.silence(store.id) >= pd_core::schedule::DISCONNECTED_AFTER {
+        status["is_silent"] = json!(true);
+    }
     if let Some(progress) = leader_state.scheduler().evacuation(executor::now(), &region_tree, store.id) {
         status["evacuation"] = json!(progress);
         status["evacuation"]["summary"] = json!(progress.to_string());

@@ -7,6 +7,7 @@
 
 mod cluster_clock;
 pub(crate) mod etcd_leases;
+pub(crate) mod findings;
 mod handle;
 mod header;
 pub(crate) mod history;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A member silent for this long is reported as unhealthy.
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const HEALTH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct RestHandler {
     pub(crate) member: Rc<Member>,

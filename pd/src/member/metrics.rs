@@ -2,7 +2,7 @@
 
 mod upstream;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base::metrics::{Family, Samples, Table};
 use executor::CoreMetrics;
@@ -11,7 +11,9 @@ use proto::metapb::{Store, StoreState};
 
 use super::Member;
 use super::requests::Requests;
+use crate::health::Finding;
 use crate::leader::LeaderState;
+use crate::leader::findings::findings;
 use crate::leader::regions::health::{RegionHealth, differences};
 use crate::leader::stores::liveness::{StoreStatus, store_status};
 use crate::metrics::PdMetrics;
@@ -84,6 +86,27 @@ base::metrics! {
 }
 
 base::metrics! {
+    const HEALTH("pd_health_", []) = |counts: FindingCounts| {
+        Gauge findings["kind", "level"] "Findings of the checks of `basalt ctl health`. The level is problem or warning."
+            = Samples::labelled(counts.clone());
+    }
+}
+
+/// The number of findings by kind and level.
+type FindingCounts = BTreeMap<[String; 2], u64>;
+
+fn read_health(member: &Member, leader_state: &LeaderState) -> Vec<Family> {
+    let group = member.group();
+    let silent = group.others().filter(|other| !member.has_contact(other.id, super::http::HEALTH_TIMEOUT));
+    let members = silent.map(|other| Finding::member_down(other.id, &other.name, &other.url, "is silent"));
+    let mut counts = FindingCounts::new();
+    for Finding { kind, is_problem, .. } in members.chain(findings(leader_state)) {
+        *counts.entry([kind, if is_problem { "problem" } else { "warning" }.to_owned()]).or_default() += 1;
+    }
+    HEALTH.read(&counts, &[])
+}
+
+base::metrics! {
     const STORE("pd_store_", ["store", "address"]) = |store: StoreSample| {
         Gauge status["status"] "Always 1. The label is Up, Disconnected, Down or Offline."
             = Samples::labelled([([store.status.name()], 1)]);
@@ -140,7 +163,7 @@ fn count_stores(leader_state: &LeaderState, status: StoreStatus) -> u64 {
 pub fn metric_families() -> [Vec<Family>; 2] {
     let member = [PdMetrics::TABLE.describe(), RAFT.describe(), AUTHORIZATION.describe(), ENCRYPTION.describe()];
     let process = [EXECUTOR.describe(), NET.describe(), RELOADS.describe(), PROCESS.describe()];
-    let leader = [LEADER.describe(), REQUESTS.describe(), REGIONS.describe(), STORE.describe()];
+    let leader = [LEADER.describe(), REQUESTS.describe(), REGIONS.describe(), STORE.describe(), HEALTH.describe()];
     let standard = [upstream::MEMBER.describe(), upstream::QUOTA.describe(), diagnostics::process::metric_families()];
     [
         [member.concat(), process.concat(), standard.concat()].concat(),
@@ -163,5 +186,6 @@ pub(super) fn render(member: &Member, net: &NetMetrics) -> String {
     families.extend(ENCRYPTION.read(&member.config.journal.encryption, &[]));
     families.extend(member.serving_term().iter().flat_map(|term| read_leader(&term.leader_state)));
     families.extend(member.serving_term().iter().flat_map(|term| REQUESTS.read(&term.requests, &[])));
+    families.extend(member.serving_term().iter().flat_map(|term| read_health(member, &term.leader_state)));
     net::encode_metrics(&families)
 }

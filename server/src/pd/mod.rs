@@ -1,5 +1,6 @@
 //! The node's communication with PD. All of it runs on core 0.
 
+pub(crate) mod conditions;
 pub(crate) mod heartbeat;
 pub(crate) mod keyspace_bounds;
 pub(crate) mod notices;

@@ -139,6 +139,7 @@ async fn serve(
         spawn_background(resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval)),
         spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
         spawn_background(crate::log_backup::run(node.clone(), coordinator.clone())),
+        spawn_background(crate::pd::conditions::post(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::notices::post(node.clone(), coordinator.clone())),
         spawn_background(crate::encryption::run(node.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),

@@ -147,6 +147,14 @@ impl Liveness {
         state.is_log_slow
     }
 
+    /// Returns the stores that have sent no beacon for `rounds`; none if this node has no replicated region.
+    pub(crate) fn unheard_stores(&self, rounds: u32) -> Vec<StoreId> {
+        let state = self.lock();
+        let is_replicating = state.shards.iter().any(|shard| shard.missed_rounds.is_some());
+        let unheard = state.links.stores.iter().filter(|(_, link)| is_replicating && link.silent_rounds > rounds);
+        unheard.map(|(store, _)| *store).collect()
+    }
+
     /// Adds `change` to the number of cores that get no timestamps from PD.
     pub(crate) fn count_cores_without_pd(&self, change: isize) {
         let mut state = self.lock();

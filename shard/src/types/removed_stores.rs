@@ -19,13 +19,17 @@ impl RemovedStores {
         self.0.write().unwrap_or_else(PoisonError::into_inner).insert(store);
     }
 
+    /// Returns whether `store` is known to be removed.
+    pub fn contains(&self, store: StoreId) -> bool {
+        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&store)
+    }
+
     /// Checks the sender of a Raft message or snapshot.
     ///
     /// # Errors
     /// The status that closes the stream, and from which the sender learns of its removal.
     pub fn check(&self, sender: Option<metapb::Peer>) -> Result<(), Status> {
-        let stores = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        match sender.is_some_and(|peer| stores.contains(&StoreId(peer.store_id))) {
+        match sender.is_some_and(|peer| self.contains(StoreId(peer.store_id))) {
             true => Err(Status::new(Code::PermissionDenied, REFUSAL)),
             false => Ok(()),
         }

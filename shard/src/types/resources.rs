@@ -94,6 +94,11 @@ impl NodeResources {
         PdOutage(&self.liveness)
     }
 
+    /// Returns the stores that have shared a region with this one, and have sent no beacon for `ticks`.
+    pub fn unheard_stores(&self, ticks: u32) -> Vec<base::StoreId> {
+        self.liveness.unheard_stores(ticks)
+    }
+
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket, disk_budget: Arc<DiskBudget>) -> Arc<NodeResources> {
         let (disk, storage, stalls, overload, lock_bytes, staging, import_switches, liveness) = Default::default();

@@ -14,11 +14,6 @@ pub(super) async fn check(cluster: &Cluster, report: &mut Report) -> Result<()> 
         executor::timeout(5 * PROBE_TIMEOUT, fetch).await.map_err(|_| anyhow!("PD did not respond in time"))??;
     let describe = |difference: &Difference| json!({ "region": difference.region, "odd_stores": difference.odd_stores(), "replicas": difference.replicas });
     report.sections.insert("differences".to_owned(), found.iter().map(describe).collect());
-    report.problems.extend(found.iter().map(finding));
+    report.add(found.iter().map(Finding::from));
     Ok(())
-}
-
-fn finding(difference: &Difference) -> Finding {
-    let (region, message) = (difference.region, format!("{difference}; {}", difference.advice()));
-    Finding { kind: "replicas-differ", ids: vec![region], message }
 }

@@ -59,12 +59,11 @@ impl Members {
         report.section("members", self.members.iter().map(to_json).collect::<Value>(), &text);
         if self.leader.is_none() {
             let message = "PD has no leader; a majority of its members must be up".to_owned();
-            report.problems.push(Finding { kind: "pd-no-leader", ids: Vec::new(), message });
+            report.problems.push(Finding::problem("pd-no-leader", &[], message));
         }
         for (member, fault) in &self.members {
             let Some(fault) = fault else { continue };
-            let message = format!("PD member {} ({}) {fault}", member.name, member.peer_urls.join(","));
-            report.problems.push(Finding { kind: "pd-member-down", ids: vec![member.member_id], message });
+            report.add([Finding::member_down(member.member_id, &member.name, &member.peer_urls.join(","), fault)]);
         }
     }
 }

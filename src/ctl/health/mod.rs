@@ -1,5 +1,6 @@
 //! `basalt ctl health`: names what is wrong with PD's members, the stores and the regions.
 //!
+//! It gathers the facts for the checks of [`pd::health`].
 //! PD notices a dead store only after 20 s, so the command also calls each member and store itself. All calls have a
 //! time limit, and those to members and stores run concurrently.
 
@@ -7,12 +8,14 @@ mod differences;
 mod members;
 mod notices;
 mod regions;
+pub(super) mod scheduling;
 mod stores;
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use serde::Serialize;
+use anyhow::{Result, anyhow, bail};
+use pd::health::{Finding, counted};
+use proto::mvccpb::KeyValue;
 use serde_json::{Map, Value, json};
 
 use super::cluster::Cluster;
@@ -22,16 +25,6 @@ use crate::error_chain;
 
 /// A member or store that does not respond within this time counts as unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Something that is wrong.
-#[derive(Debug, PartialEq, Serialize)]
-struct Finding {
-    /// A stable name for scripts.
-    kind: &'static str,
-    /// The members, stores or regions concerned.
-    ids: Vec<u64>,
-    message: String,
-}
 
 /// The results of the checks.
 #[derive(Debug, Default)]
@@ -51,10 +44,16 @@ impl Report {
         self.summary.push(format!("{name}: {text}"));
     }
 
+    fn add(&mut self, findings: impl IntoIterator<Item = Finding>) {
+        for finding in findings {
+            if finding.is_problem { &mut self.problems } else { &mut self.warnings }.push(finding);
+        }
+    }
+
     /// Records that a part of the cluster could not be checked.
     fn unchecked(&mut self, what: &str, error: &anyhow::Error) {
         let message = format!("failed to check {what}: {}", error_chain(error));
-        self.problems.push(Finding { kind: "unchecked", ids: Vec::new(), message });
+        self.problems.push(Finding::problem("unchecked", &[], message));
     }
 
     fn to_json(&self) -> Value {
@@ -85,7 +84,7 @@ pub(super) async fn run(cluster: Result<Cluster>, console: &Console) -> Result<(
     match cluster {
         Ok(cluster) => check(&cluster, &mut report).await,
         Err(error) => {
-            report.problems.push(Finding { kind: "pd-unreachable", ids: Vec::new(), message: error_chain(&error) });
+            report.problems.push(Finding::problem("pd-unreachable", &[], error_chain(&error)));
         }
     }
     console.result(&report.to_json(), &report.to_text())?;
@@ -98,10 +97,13 @@ pub(super) async fn run(cluster: Result<Cluster>, console: &Console) -> Result<(
 async fn check(cluster: &Cluster, report: &mut Report) {
     let (members, stores) = futures_util::join!(members::probe(cluster), stores::probe(cluster));
     members.add_to(report);
-    let stores = match stores {
+    let mut stores = match stores {
         Ok(stores) => stores,
         Err(error) => return report.unchecked("the stores and regions", &error),
     };
+    if let Err(error) = Box::pin(stores.fetch_conditions(cluster)).await {
+        report.unchecked("the stores' links and SSTs", &error);
+    }
     stores.add_to(report);
     match regions::inspect(cluster, &stores.alive()).await {
         Ok(regions) => regions.add_to(report, stores.is_single_node()),
@@ -113,8 +115,20 @@ async fn check(cluster: &Cluster, report: &mut Report) {
     if let Err(error) = Box::pin(notices::check(cluster, report)).await {
         report.unchecked("the log backup, the change feeds and GC", &error);
     }
+    match Box::pin(scheduling::inspect(cluster)).await {
+        Ok(facts) => report.add(facts.check()),
+        Err(error) => report.unchecked("the schedulers", &error),
+    }
 }
 
-fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+/// Returns the pairs of PD's etcd under these prefixes, and PD's time in milliseconds.
+async fn fetch_postings(cluster: &Cluster, prefixes: &[&str]) -> Result<(Vec<KeyValue>, u64)> {
+    let fetch = async {
+        let (pd, mut pairs) = (cluster.pd_client().await?, Vec::new());
+        for prefix in prefixes {
+            pairs.extend(pd.etcd_list(prefix).await?);
+        }
+        Ok((pairs, base::TimeStamp(pd.timestamps(1).await?).millis()))
+    };
+    executor::timeout(5 * PROBE_TIMEOUT, Box::pin(fetch)).await.map_err(|_| anyhow!("PD did not respond in time"))?
 }

@@ -5,25 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use bytes::Bytes;
+use pd::health::{RegionFacts, RegionFault as Fault};
 use proto::metapb::{Peer, PeerRole};
 use proto::pdpb;
 use serde_json::json;
 
-use super::{Finding, Report, counted};
+use super::{Finding, Report};
 use crate::ctl::cluster::Cluster;
 use crate::ctl::output::{Format, items};
 use crate::ctl::pd_api::get;
-
-/// Regions that a message names. JSON has all of them.
-const NAMED_MAX: usize = 10;
-
-/// The worst that is wrong with a region.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fault {
-    Unavailable,
-    Leaderless,
-    UnderReplicated,
-}
 
 /// The regions of the cluster.
 #[derive(Default)]
@@ -55,62 +45,25 @@ pub(super) async fn inspect(cluster: &Cluster, alive: &BTreeSet<u64>) -> Result<
     Ok(regions)
 }
 
+/// Takes the peers that a region has for those that it should have.
 fn fault(region: &pdpb::Region, peers: &[Peer], alive: &BTreeSet<u64>) -> Option<Fault> {
-    let is_alive = |peer: &Peer| alive.contains(&peer.store_id);
-    // During a joint consensus, both the old and the new voters need a majority.
-    let has_majority = |transient: PeerRole| {
-        let voters = peers.iter().filter(|peer| [PeerRole::Voter, transient].contains(&peer.role()));
-        2 * voters.clone().filter(|peer| is_alive(peer)).count() > voters.count()
-    };
-    let is_impaired = |peer: &Peer| {
-        let is_down = region.down_peers.iter().any(|down| down.peer.is_some_and(|down| down.id == peer.id));
-        // A learner that waits for its first snapshot is part of every move.
-        let is_behind = peer.role() != PeerRole::Learner && region.pending_peers.iter().any(|p| p.id == peer.id);
-        !is_alive(peer) || is_down || is_behind
-    };
-    if !has_majority(PeerRole::IncomingVoter) || !has_majority(PeerRole::DemotingVoter) {
-        Some(Fault::Unavailable)
-    } else if !region.leader.as_ref().is_some_and(is_alive) {
-        Some(Fault::Leaderless)
-    } else {
-        peers.iter().any(is_impaired).then_some(Fault::UnderReplicated)
-    }
-}
-
-fn finding(fault: Fault, ids: &[u64]) -> Finding {
-    let (kind, text) = match fault {
-        Fault::Unavailable => ("regions-unavailable", "unavailable, without a quorum of live replicas"),
-        Fault::Leaderless => ("regions-leaderless", "without a leader"),
-        Fault::UnderReplicated => ("regions-under-replicated", "under-replicated"),
-    };
-    let named: Vec<String> = ids.iter().take(NAMED_MAX).map(u64::to_string).collect();
-    let more = if ids.len() > NAMED_MAX { ", ..." } else { "" };
-    let verb = if ids.len() == 1 { "is" } else { "are" };
-    let message = format!("{} {verb} {text}: {}{more}", counted(ids.len(), "region"), named.join(", "));
-    Finding { kind, ids: ids.to_vec(), message }
+    let pdpb::Region { leader, down_peers, pending_peers, .. } = region;
+    let voters = peers.iter().filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter)).count();
+    // A learner that waits for its first snapshot is part of every move.
+    let is_joining =
+        |peer: &&Peer| peer.role() == PeerRole::Learner && pending_peers.iter().any(|other| other.id == peer.id);
+    let wanted = (voters, peers.len() - peers.iter().filter(is_joining).count());
+    RegionFacts { peers, leader: *leader, down_peers, pending_peers, wanted }.worst_fault(alive)
 }
 
 impl Regions {
-    /// A single node cannot replicate, so that is only a warning.
     pub(super) fn add_to(&self, report: &mut Report, is_single_node: bool) {
         let unavailable = self.faulty.range(..Fault::UnderReplicated).map(|(_, ids)| ids.len());
         let available = self.total - unavailable.sum::<usize>();
         let json = json!({ "total": self.total, "available": available });
         report.section("regions", json, &format!("{available} of {} available", self.total));
-        for (fault, ids) in &self.faulty {
-            let mut finding = finding(*fault, ids);
-            if *fault == Fault::UnderReplicated && is_single_node {
-                finding.message += " (the cluster has only one store)";
-                report.warnings.push(finding);
-            } else {
-                report.problems.push(finding);
-            }
-        }
-        if self.holes > 0 {
-            let ranges = counted(self.holes, "key range");
-            let message = format!("PD has no region for {ranges}; see `basalt ctl region range-holes`");
-            report.problems.push(Finding { kind: "range-holes", ids: Vec::new(), message });
-        }
+        report.add(self.faulty.iter().map(|(fault, ids)| fault.finding(ids.len(), ids, is_single_node)));
+        report.add(Finding::range_holes(self.holes));
     }
 }
 
@@ -150,14 +103,5 @@ mod tests {
                 assert_eq!(judge(letters), fault, "{letters}");
             }
         }
-    }
-
-    #[test]
-    fn a_message_names_only_the_first_regions() {
-        let ids: Vec<u64> = (1..=12).collect();
-        let many = finding(Fault::Leaderless, &ids);
-        assert_eq!(many.message, "12 regions are without a leader: 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, ...");
-        assert_eq!(many.ids, ids);
-        assert_eq!(finding(Fault::UnderReplicated, &[2]).message, "1 region is under-replicated: 2");
     }
 }

@@ -1,15 +1,12 @@
 //! Counts the unhealthy regions in the background, so that a scrape only reads the totals.
-//!
-//! A region without a quorum has no leader to report that. Its state is therefore derived from its last known peers and
-//! the heartbeats of their stores.
 
 use super::LeaderState;
 use super::checks::CHECKS;
+use crate::health::{RegionFacts, RegionFault};
 use pd_client::Difference;
 use pd_core::region_tree::Region;
 use pd_core::schedule::DISCONNECTED_AFTER;
-use pd_core::schedule::view::is_pending;
-use proto::metapb::{Peer, PeerRole, StoreState};
+use proto::metapb::StoreState;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,10 +22,6 @@ const LEADERLESS_AFTER_S: u64 = 300;
 /// Differences between replicas that the metrics and the console name.
 const DIFFERENCES_MAX: usize = 100;
 
-/// The roles that vote in the incoming and in the outgoing configuration. The two differ only in a joint configuration.
-const INCOMING: [PeerRole; 2] = [PeerRole::Voter, PeerRole::IncomingVoter];
-const OUTGOING: [PeerRole; 2] = [PeerRole::Voter, PeerRole::DemotingVoter];
-
 /// The numbers of unhealthy regions. A region can count in several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RegionHealth {
@@ -40,6 +33,10 @@ pub(crate) struct RegionHealth {
     pub(crate) under_replicated: u64,
     /// Regions without a leader that is known, connected and reporting.
     pub(crate) leaderless: u64,
+    /// Regions whose worst fault is each of [`RegionFault::ALL`].
+    pub(crate) by_worst_fault: [usize; 3],
+    /// Key ranges without a region.
+    pub(crate) holes: usize,
     /// Regions that meet each of [`CHECKS`].
     pub(crate) by_check: [u64; CHECKS.len()],
 }
@@ -47,22 +44,22 @@ pub(crate) struct RegionHealth {
 impl RegionHealth {
     /// Counts a region whose rules ask for `wanted` voters and peers.
     fn add(&mut self, region: &Region, wanted: (usize, usize), connected: &BTreeSet<u64>, now_s: u64) {
-        let is_reachable = |peer: &&Peer| {
-            let is_down = region.down_peers.iter().any(|down| down.peer.is_some_and(|down| down.id == peer.id));
-            connected.contains(&peer.store_id) && !is_down
+        let facts = RegionFacts {
+            peers: &region.meta.peers,
+            leader: region.leader.filter(|_| now_s.saturating_sub(region.reported_s) < LEADERLESS_AFTER_S),
+            down_peers: &region.down_peers,
+            pending_peers: &region.pending_peers,
+            wanted,
         };
-        let has_quorum = |roles: [PeerRole; 2]| {
-            let voters = || region.meta.peers.iter().filter(|peer| roles.contains(&peer.role()));
-            voters().filter(is_reachable).count() * 2 > voters().count()
-        };
-        let healthy = || region.meta.peers.iter().filter(is_reachable).filter(|peer| !is_pending(region, peer.id));
-        let healthy_voters = healthy().filter(|peer| INCOMING.contains(&peer.role())).count();
-        let has_leader = region.leader.is_some_and(|leader| connected.contains(&leader.store_id))
-            && now_s.saturating_sub(region.reported_s) < LEADERLESS_AFTER_S;
+        let faults @ [unavailable, leaderless, under_replicated] =
+            RegionFault::ALL.map(|fault| facts.has(fault, connected));
         self.checked += 1;
-        self.unavailable += u64::from(!(has_quorum(INCOMING) && has_quorum(OUTGOING)));
-        self.under_replicated += u64::from(healthy_voters < wanted.0 || healthy().count() < wanted.1);
-        self.leaderless += u64::from(!has_leader);
+        self.unavailable += u64::from(unavailable);
+        self.under_replicated += u64::from(under_replicated);
+        self.leaderless += u64::from(leaderless);
+        if let Some(worst) = faults.iter().position(|has_fault| *has_fault) {
+            self.by_worst_fault[worst] += 1;
+        }
     }
 }
 
@@ -95,6 +92,7 @@ fn connected_stores(leader_state: &LeaderState) -> BTreeSet<u64> {
 
 async fn count_regions(leader_state: &LeaderState, connected: &BTreeSet<u64>) -> RegionHealth {
     let (mut health, mut cursor) = (RegionHealth::default(), 0);
+    health.holes += usize::from(leader_state.regions.tree().by_key(b"").is_none());
     while let Some(last) = count_batch(leader_state, cursor, connected, &mut health) {
         cursor = last;
         executor::yield_now().await;
@@ -114,6 +112,8 @@ fn count_batch(
     for region in region_tree.after_id(cursor).take(BATCH) {
         let wanted = scheduler.rules().wanted(region);
         health.add(region, wanted, connected, now_s);
+        let end = &region.meta.end_key;
+        health.holes += usize::from(!end.is_empty() && region_tree.by_key(end).is_none());
         for (count, (_, check)) in health.by_check.iter_mut().zip(CHECKS) {
             *count += u64::from(check(&scheduler, region, wanted));
         }
@@ -125,6 +125,7 @@ fn count_batch(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proto::metapb::{Peer, PeerRole};
     use proto::pdpb::PeerStats;
 
     /// Builds a region with one peer per word. The first letter is the role: `v`oter, `l`earner, `i`ncoming or
