@@ -94,6 +94,8 @@ features! {
     Throttling 30,
     /// A node is down or isolated during other faults.
     Outages 40,
+    /// At the end, a fault lasts until the health verdict shows it.
+    HealthFault 15,
     /// At the end, all nodes but one are lost.
     LostQuorum 10,
     /// Subscribers follow the changes of all workloads that have versions.

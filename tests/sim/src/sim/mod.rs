@@ -17,6 +17,7 @@ mod faults;
 mod features;
 mod gc_hold_scenario;
 mod gc_holds;
+pub mod health;
 mod hibernation_scenarios;
 mod hot_keys;
 mod import_scenarios;

@@ -181,6 +181,11 @@ impl Cluster {
         self.run_silent_round();
         self.wait_until_work_ends();
         self.run_lasting_faults();
+        self.assert_healthy_verdict();
+        if self.plan.has(Feature::HealthFault) {
+            let fault = *self.prng.pick(&super::health::LastingFault::ALL).expect("the list is not empty");
+            self.assert_verdict_shows(fault);
+        }
         let report = self.verify(history);
         assert_eq!(server::differences_found(), differences, "a comparison has found different replicas");
         report

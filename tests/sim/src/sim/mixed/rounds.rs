@@ -24,6 +24,7 @@ impl Cluster {
             }
             self.wait_ms(500, 2000);
             self.run_round(*fault);
+            self.assert_no_false_outage();
         }
         self.wait_ms(0, 1000);
         self.advance_upgrade(&mut level);

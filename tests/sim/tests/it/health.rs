@@ -1,0 +1,11 @@
+//! The health verdict follows the truth.
+
+use basalt_tests::sim::health::LastingFault;
+use basalt_tests::sim::{Cluster, Focus, Plan};
+
+#[test]
+fn the_verdict_shows_each_lasting_fault_of_an_idle_cluster() {
+    for fault in LastingFault::ALL {
+        Cluster::new(0, Plan { nodes: 3, focus: Focus::FaultFree, ..Plan::default() }).judge_idle_cluster(fault);
+    }
+}
