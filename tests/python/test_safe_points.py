@@ -7,7 +7,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-
 from client.answers import is_empty, lock_of, records
 from client.backups import ask
 from client.calls import commit, get, pessimistic_lock, prewrite, put, scan_lock

@@ -4,7 +4,6 @@ from urllib.error import HTTPError
 
 import grpc
 import pytest
-
 from client.answers import abort_of, region_error
 from client.calls import flush, pessimistic_lock, prewrite, put
 from client.cluster import CALL_SECONDS
