@@ -41,6 +41,10 @@ impl EngineSource for RocksSource {
     fn keys_of_files(&self, data_dir: &Path) -> std::io::Result<BTreeSet<KeyId>> {
         encryption::keys_of_files(data_dir, |path| server::may_be_encrypted(data_dir, path))
     }
+    fn has_sst(&self, dir: &Path, file: &engine::SstFile) -> bool {
+        // An encrypted file also has a header.
+        std::fs::metadata(dir.join(format!("{:06}.sst", file.number))).is_ok_and(|found| found.len() >= file.bytes)
+    }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);
     }

@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use base::CoreId;
 use base::metrics::{Samples, Value};
 use encryption::{Encryption, KeyError, KeyId, Method};
 use executor::Class;
 use shard::CoreHost;
 
-use crate::{Node, NodeError, NodeIdent};
+use crate::{Node, NodeError, NodeIdent, shard_dir};
 
 /// The shortest pause between two scans of the files.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -70,7 +72,7 @@ pub(crate) async fn load_keys(data_dir: &Path, encryption: &Encryption) -> Resul
 }
 
 /// Rotates the data key, scans the files and removes unused keys, until the node stops.
-pub(crate) async fn run(node: Arc<Node>) {
+pub(crate) async fn run(node: Arc<Node>, host: Rc<CoreHost>) {
     let (encryption, dir) = (node.config.encryption(), &node.config.data_dir);
     let scan = async {
         let (mut has_warned, mut removal_fails) = (false, false);
@@ -89,7 +91,11 @@ pub(crate) async fn run(node: Arc<Node>) {
             let mut pause =
                 (executor::now().since(started) * SCAN_PAUSE_FACTOR).min(Duration::from_secs(gib)).max(SCAN_INTERVAL);
             if is_removal_due {
-                let removal = encryption.remove_unused_keys(&node.config.data_dir, async || keys_of_files(&node).await);
+                let search = async || {
+                    check_ssts_exist(&node, &host).await?;
+                    keys_of_files(&node).await
+                };
+                let removal = encryption.remove_unused_keys(&node.config.data_dir, search);
                 let failure = Box::pin(removal).await.err();
                 if let Some(error) = failure.as_ref().filter(|_| !removal_fails) {
                     tracing::warn!(%error, "failed to remove unused data keys; they stay until an attempt succeeds");
@@ -101,6 +107,32 @@ pub(crate) async fn run(node: Arc<Node>) {
         }
     };
     futures_util::join!(encryption.clone().rotate_periodically(dir.clone()), scan);
+}
+
+/// Fails if an engine lacks one of its SSTs. The key of that file is unknown, and the operator may put the file back.
+async fn check_ssts_exist(node: &Node, host: &CoreHost) -> io::Result<()> {
+    let list = async |host: Rc<CoreHost>| {
+        Vec::from_iter(host.shards().iter().map(|shard| (shard.ctx.id, shard.ctx.engine.clone())))
+    };
+    for core in (0..host.node.mailboxes.len()).map(|core| CoreId(core as u16)) {
+        for (shard, engine) in host.run_on(core, list).await.ok_or_else(|| io::Error::other("the node is stopping"))? {
+            let (source, dir) = (node.source.clone(), shard_dir(&node.config.data_dir, shard).join("engine"));
+            let check = move || -> io::Result<()> {
+                let live = || engine.sst_files().map_err(|error| io::Error::other(error.to_string()));
+                let absent: BTreeSet<u64> =
+                    live()?.iter().filter(|file| !source.has_sst(&dir, file)).map(|file| file.number).collect();
+                // A compaction may have replaced them meanwhile.
+                match live()?.iter().find(|file| absent.contains(&file.number)) {
+                    Some(file) => {
+                        Err(io::Error::other(format!("SST {} of shard {shard} is missing or truncated", file.number)))
+                    }
+                    None => Ok(()),
+                }
+            };
+            executor::blocking(Class::Background, check).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the keys of the state files, and of the files of the shards and imports.

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import subprocess
 import time
 from contextlib import ExitStack, contextmanager, suppress
@@ -352,6 +353,22 @@ def test_retired_and_unused_keys_go_and_no_data_with_them(tmp_path):
         secrets.assert_whole(cluster)
         assert secrets.marker in etcd(cluster, "Range", secrets.prefix)
     assert "is not in data-keys" not in (tmp_path / "node.log").read_text()
+
+
+def test_no_key_is_removed_while_an_sst_is_missing(tmp_path):
+    secrets, key, log = Secrets(), key_file(tmp_path, "master"), tmp_path / "node.log"
+    with running(tmp_path, settings(key=key)) as cluster:
+        secrets.write(cluster)
+        os.kill(cluster.stores[0].pid, signal.SIGTERM)
+        os.waitid(os.P_PID, cluster.stores[0].pid, os.WEXITED | os.WNOWAIT)
+    path = max(tmp_path.rglob("*.sst"), key=lambda path: path.stat().st_size)
+    away = path.rename(tmp_path / "away")
+    with running(tmp_path, settings(key=key, period="1s")):
+        wait_for("an attempt to remove keys", lambda: "unused data key" in log.read_text())
+        assert "missing or truncated" in log.read_text() and "removed an unused" not in log.read_text()
+    away.rename(path)
+    with running(tmp_path, settings(key=key)) as cluster:
+        secrets.assert_whole(cluster)
 
 
 def test_flipped_bits_in_encrypted_ssts_are_repaired(start, folder, tmp_path):

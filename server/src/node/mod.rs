@@ -52,6 +52,10 @@ pub trait EngineSource: Send + Sync + 'static {
     fn keys_of_files(&self, _data_dir: &Path) -> std::io::Result<std::collections::BTreeSet<encryption::KeyId>> {
         Ok(Default::default())
     }
+    /// Returns whether the engine's directory `dir` has the whole of `file`. Runs on the blocking pool.
+    fn has_sst(&self, _dir: &Path, _file: &engine::SstFile) -> bool {
+        true
+    }
     /// Called before the directory of `shard` is deleted, for engines that keep their data elsewhere.
     fn on_removal(&self, _shard: ShardId) {}
     /// Receives the wall-clock time periodically, for TTL expiry.

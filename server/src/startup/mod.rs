@@ -141,7 +141,7 @@ async fn serve(
         spawn_background(crate::log_backup::run(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::conditions::post(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::notices::post(node.clone(), coordinator.clone())),
-        spawn_background(crate::encryption::run(node.clone())),
+        spawn_background(crate::encryption::run(node.clone(), host.clone())),
         spawn_background(crate::compare::run(node.clone(), coordinator.clone())),
         spawn_background(crate::compare::verdicts::follow(node.clone(), coordinator.clone(), verdicts)),
         spawn_background(crate::node::destroyed::keep_saved(node.clone(), host.clone())),
