@@ -29,6 +29,9 @@ pub(super) enum GcCommand {
     Release {
         /// ID of the service or barrier.
         service: String,
+        /// `cluster` or the ID of a keyspace. Required if several have a service with this ID.
+        #[arg(long)]
+        scope: Option<String>,
     },
     /// Move all safe points that are in the future back. Changes no other safe point.
     ResetSafePoint,
@@ -50,7 +53,7 @@ pub(super) async fn run(command: Option<GcCommand>, cluster: &Cluster, console: 
             client.api = if cluster.is_api_v2().await? { ApiVersion::V2 } else { ApiVersion::V1 };
             Box::pin(resolve(&client, start_ts, force, console)).await
         }
-        GcCommand::Release { service } => release(&client.pd, &service, console).await,
+        GcCommand::Release { service, scope } => release(&client.pd, &service, scope.as_deref(), console).await,
         GcCommand::ResetSafePoint => reset_safe_points(&client.pd, console).await,
     }
 }
@@ -131,9 +134,18 @@ async fn finish(client: &Client, lock: &LockInfo, force: Option<Outcome>, now: u
     }
 }
 
-async fn release(pd: &PdClient, service: &str, console: &Console) -> Result<()> {
+async fn release(pd: &PdClient, service: &str, only: Option<&str>, console: &Console) -> Result<()> {
     let mut keys = pd.gc_keys().await?;
     keys.retain(|key| matches!(&key.kind, GcKeyKind::Barrier(id) | GcKeyKind::GlobalBarrier(id) if id == service));
+    let name = |key: &GcKey| key.keyspace.map_or("cluster".into(), |id| id.to_string());
+    keys.retain(|key| only.is_none_or(|only| name(key) == only));
+    // Tenants that run the same program have the same service ID.
+    let scopes = Vec::from_iter(keys.iter().map(name).collect::<std::collections::BTreeSet<String>>());
+    ensure!(
+        scopes.len() < 2,
+        "several services have the ID `{service}`; add --scope with one of: {}",
+        scopes.join(", ")
+    );
     ensure!(!keys.is_empty(), "no service safe point or GC barrier has the ID `{service}`; see `basalt ctl gc`");
     for key in &keys {
         ensure!(pd.rewrite_gc_key(key, None).await?, "the {} was just renewed; stop its service first", key.kind);
@@ -142,14 +154,25 @@ async fn release(pd: &PdClient, service: &str, console: &Console) -> Result<()> 
         .result(&json!({ "service": service, "removed": keys.len() }), &format!("{service} no longer holds GC back\n"))
 }
 
-/// Nodes of release 0.3.0 and older have collected up to the present under a future GC safe point, so that is its new
-/// value. A txn safe point returns to its GC safe point.
+/// Returns the value for a safe point in the future, from the GC safe point and the cleared point of its scope.
+///
+/// The nodes have kept all versions above the cleared point. Without one, nodes of release 0.3.0 or older may have
+/// collected up to the present.
+fn repaired(gc_safe_point: u64, cleared: u64, now: u64) -> u64 {
+    match cleared {
+        _ if gc_safe_point <= now => gc_safe_point,
+        0 => now,
+        _ => cleared.min(now),
+    }
+}
+
 async fn reset_safe_points(pd: &PdClient, console: &Console) -> Result<()> {
     let (keys, now) = (pd.gc_keys().await?, pd.timestamps(1).await?);
+    let cleared = pd.clearance().await?.0.cleared;
     let (mut text, mut changes) = (String::new(), Vec::new());
     for key @ GcKey { kind, keyspace, ts, .. } in keys.iter().filter(|key| key.is_ahead(now)) {
         let collected = keys.iter().find(|other| other.kind == GcKeyKind::GcSafePoint && other.keyspace == *keyspace);
-        let new = collected.map_or(0, |collected| collected.ts.min(now));
+        let new = collected.map_or(0, |collected| repaired(collected.ts, cleared.of(*keyspace), now));
         ensure!(pd.rewrite_gc_key(key, Some(new)).await?, "a client has just moved the {kind}; stop it, and try again");
         text += &format!("{}: moved the {kind} from {ts} back to {new}\n", scope(*keyspace));
         changes.push(json!({ "keyspace": keyspace, "name": kind.to_string(), "old": ts, "new": new }));
@@ -160,4 +183,15 @@ async fn reset_safe_points(pd: &PdClient, console: &Console) -> Result<()> {
         note("restart any node of release 0.3.0 or older, because it keeps the old safe point until then");
     }
     console.result(&json!({ "changes": changes }), &text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reset_keeps_the_versions_that_the_nodes_have_kept() {
+        let cases = [(900, 40), (900, 0), (900, 900), (50, 40)];
+        assert_eq!(cases.map(|(safe_point, cleared)| repaired(safe_point, cleared, 100)), [40, 100, 100, 50]);
+    }
 }

@@ -192,6 +192,18 @@ def test_every_way_to_set_a_harmful_safe_point_is_refused(cluster):
     assert hold(cluster, b"late", now - 1) == now
 
 
+def test_a_release_spares_the_same_service_of_another_keyspace(start):
+    with start("release", api_version=kv.V2, config=CLIENT_GC) as cluster:
+        ctl, now = Ctl(with_bank(cluster).pd_address), cluster.timestamps(1)
+        hold(cluster, b"feed", now)
+        fields = {"keyspace_id": 1, "service_id": b"feed", "ttl": 600, "safe_point": now}
+        request = pdpb.UpdateServiceSafePointV2Request(header=cluster.header, **fields)
+        cluster.pd.UpdateServiceSafePointV2(request, timeout=CALL_SECONDS)
+        assert "--scope with one of: 1, cluster" in ctl.error("gc", "release", "feed")
+        ctl("gc", "release", "feed", "--scope", "cluster")
+        assert [point["keyspace"] for point in ctl.json("gc")["points"] if "feed" in point["name"]] == [1]
+
+
 def test_the_nodes_collect_beside_a_bad_lock_and_a_tidb_in_a_keyspace(start):
     with start("node-gc", api_version=kv.V2, config=NODE_GC) as cluster:
         ctl, oldest = Ctl(with_bank(cluster).pd_address), "/keyspaces/tidb/1/tidb/server/minstartts/a"
