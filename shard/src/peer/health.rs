@@ -70,6 +70,13 @@ impl PeerState {
         self.repair.reports.get(&peer).map_or(Health::Intact, HealthReport::health)
     }
 
+    /// Returns whether a peer that has agreed to hibernate still counts as under repair. No such peer agrees, so its
+    /// later report was lost or overtaken, and PD would see it as pending until the next heartbeats.
+    pub(super) fn has_outdated_health_report(&self) -> bool {
+        let mut agreed = self.hibernation.watches.iter().filter(|watch| watch.agreed.is_some());
+        self.is_leader() && agreed.any(|watch| matches!(self.health_of(watch.peer), Health::Impaired | Health::Corrupt))
+    }
+
     /// Returns whether this leader is corrupt, and another replica may have the data that it lacks.
     pub(crate) fn depends_on_other_copies(&self) -> bool {
         let mut others = self.meta.region.peers.iter().filter(|other| other.id != self.meta.peer.id);
@@ -221,6 +228,29 @@ mod tests {
     use super::*;
     use crate::peer::{PeerMeta, Phase};
     use crate::types::ShardConfig;
+
+    #[test]
+    fn a_sleeping_leader_wakes_for_a_report_that_an_agreement_has_outdated() {
+        use crate::peer::hibernation::{Wakefulness, Watch};
+        let scenario = async {
+            let peers = (1..=3).map(|id| metapb::Peer { id, store_id: id, ..Default::default() }).collect();
+            let region = metapb::Region { id: 7, peers, ..Default::default() };
+            let meta = PeerMeta::initial(region.clone(), base::StoreId(1)).expect("a local peer");
+            let init = raftstore::PeerInit::for_new_region(region, meta.peer);
+            let raft = raftstore::Peer::new(init, &ShardConfig::default().raft).expect("a valid peer");
+            let mut peer = PeerState::new(meta, raft, Phase::Serving);
+            (peer.role.leader, peer.hibernation.state) = (Some(1), Wakefulness::Hibernating);
+            peer.repair.reports.insert(2, HealthReport { health: Health::Corrupt as i32, ..Default::default() });
+            // A follower that is down has not agreed.
+            [None, Some(Default::default())].map(|agreed| {
+                peer.hibernation.watches = vec![Watch { peer: 2, store: base::StoreId(2), agreed }];
+                peer.hibernates_with_work()
+            })
+        };
+        let sim = Sim::new(0, SimConfig::default());
+        let node = sim.add_node("node", [10, 0, 0, 1].into());
+        assert_eq!(sim.block_on(node, scenario, Duration::from_secs(1)), Some([false, true]));
+    }
 
     #[test]
     fn a_backlogged_follower_takes_entries_only_until_its_merge_ends() {

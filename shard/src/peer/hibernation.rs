@@ -209,6 +209,7 @@ impl PeerState {
             || self.imports.paused.is_some()
             || self.repair.waits_until.is_some()
             || (self.is_under_repair() && self.meta.region.peers.len() > 1)
+            || self.has_outdated_health_report()
             || (self.is_leader() && self.must_not_lead())
             || self.removal.pending_remove
             || !self.removal.conf_change_durable
