@@ -84,7 +84,10 @@ async fn show(pd: &PdClient, console: &Console) -> Result<()> {
 
 async fn resolve(client: &Client, start_ts: u64, force: Option<Outcome>, console: &Console) -> Result<()> {
     let now = client.timestamp().await?;
-    ensure!(start_ts < now, "timestamp {start_ts} is in the future; pass the one that `basalt ctl gc` shows");
+    ensure!(
+        start_ts < now,
+        "timestamp {start_ts} is in the future; such a lock cannot be resolved, and holds no GC back"
+    );
     let (resolved, forced, failure) = (Cell::new(0), Cell::new(0), RefCell::new(None));
     let visit = async |mut locks: Vec<LockInfo>| {
         locks.retain(|lock| lock.lock_version == start_ts);
