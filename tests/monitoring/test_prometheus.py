@@ -134,8 +134,9 @@ def test_every_selector_of_the_rules_finds_series(server):
     for rule in server.rules():
         selectors = re.findall(r"\b(?:up|(?:basalt|pd|tikv)_\w+)\b(?:\{.*?\})?", rule["query"])
         assert selectors, rule["name"]
-        # A healthy cluster has no differing replica. tests/python/test_comparison.py checks that metric.
-        for selector in set(selectors) - {"pd_replica_differs"}:
+        # A healthy cluster has none of these. test_comparison.py and test_health.py in tests/python check them.
+        findings = {f'pd_health_findings{{level="{level}"}}' for level in ("problem", "warning")}
+        for selector in set(selectors) - {"pd_replica_differs", *findings}:
             assert server.query(selector.replace('"Down"', '"Up"')), f"{rule['name']}: {selector}"
 
 

@@ -37,6 +37,7 @@ def test_evictions_and_pauses_show_everywhere_until_they_end(cluster):
     notes = ctl.run("scheduler").stderr
     assert f"evicted from store {store};" in notes and "paused: balance-region-scheduler, merge-checker" in notes
     wait_for("two warnings", lambda: verdicts(pd) == [{"leaders-evicted", "scheduling-paused"}] * 3)
+    assert 'pd_health_findings{kind="leaders-evicted",level="warning"} 1' in page(pd, "/metrics")
 
     ctl(*re.search("`basalt ctl (.*)`", notes)[1].split())
     ctl("scheduler", "resume", "all")
@@ -52,6 +53,7 @@ def test_a_store_is_down_if_another_responds_at_its_address(tmp_path):
     with ExitStack() as stack:
         ctl, log = Ctl(pd), tmp_path / "log"
         Server(stack, log, "pd", f"--addr={pd}", f"--data-dir={tmp_path / 'pd'}").ready()
+        wait_for("a problem", lambda: 'pd_health_findings{kind="no-stores",level="problem"} 1' in page(pd, "/metrics"))
         node = Server(stack, log, "serve", *flags, f"--data-dir={tmp_path / 'lost'}")
         lost = node.ready()["store_id"]
         wait_for("a healthy cluster", lambda: ctl.run("health").returncode == 0)
