@@ -15,6 +15,7 @@ from client.codec import encoded
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import EtcdStub, etcd, kv, pdpb
+from test_rest_input import ok
 
 CONFIG = """
 storage.api-version = 2
@@ -194,7 +195,9 @@ def test_every_way_to_set_a_harmful_safe_point_is_refused(cluster):
 
 def test_a_release_spares_the_same_service_of_another_keyspace(start):
     with start("release", api_version=kv.V2, config=CLIENT_GC) as cluster:
-        ctl, now = Ctl(with_bank(cluster).pd_address), cluster.timestamps(1)
+        ctl, now = Ctl(cluster.pd_address), cluster.timestamps(1)
+        keyspace = {"name": "bank", "config": {"gc_management_type": "keyspace_level"}}
+        ok(cluster.pd_address, "POST /pd/api/v2/keyspaces", keyspace)
         hold(cluster, b"feed", now)
         fields = {"keyspace_id": 1, "service_id": b"feed", "ttl": 600, "safe_point": now}
         request = pdpb.UpdateServiceSafePointV2Request(header=cluster.header, **fields)
