@@ -42,7 +42,7 @@ pub struct NodeIdent {
     pub api: String,
     /// The number of shards that have been created.
     pub shards: u32,
-    /// The mark of each shard. Releases up to 0.3.0 drop the field, and must: they may create a shard anew.
+    /// The mark of each shard. Releases up to 0.3.0 drop the field, and must: they may create a shard again.
     #[serde(default)]
     pub(crate) marks: Vec<ShardMark>,
     /// Whether the directory after that of the last shard belongs to a drained shard, and is being deleted.

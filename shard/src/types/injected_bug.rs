@@ -27,7 +27,7 @@ pub enum InjectedBug {
     DelayedEntriesOvertaken,
     /// A removed shard takes its tombstones along.
     RemovedShardLosesTombstones,
-    /// A start creates the missing parts of a shard anew.
+    /// A start creates the missing parts of a shard again.
     LostShardTakenAsNew,
     /// A lease counts from the arrival of the beacon that confirms its promises.
     PromiseStartsAtResponse,

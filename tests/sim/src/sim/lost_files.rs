@@ -45,7 +45,7 @@ impl Cluster {
         }
     }
 
-    /// Each start draws its number of cores anew. None may be refused.
+    /// Each start draws its number of cores again. None may be refused.
     pub(super) fn interrupt_starts(&mut self, index: usize) {
         let node = self.nodes[index].sim;
         for _ in 0..self.prng.range(2, 6) {
