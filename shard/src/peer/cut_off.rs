@@ -10,7 +10,7 @@ use base::{Instant, StoreId};
 use raftstore::eraftpb::Message;
 
 use crate::peer::force::Force;
-use crate::peer::hibernation::{Wakefulness, Watch};
+use crate::peer::hibernation::Wakefulness;
 use crate::peer::state::PeerState;
 use crate::types::{InjectedBug, ShardContext};
 
@@ -31,26 +31,21 @@ pub(super) struct CutOff {
     lost_peers: u32,
 }
 
-/// Returns whether the node knows of a loss that this shard sees in its next ticks. A follower that woke now would take its
-/// leader for live, and refuse votes for another election timeout.
-fn is_about_to_be_lost(ctx: &ShardContext, leader: &Watch) -> bool {
-    leader.agreed.is_some_and(|(shard, _)| !ctx.resources.liveness.is_live(leader.store, shard))
-}
-
 impl PeerState {
     /// Records a pre-vote request. Returns whether this peer drops it without waking.
     pub(crate) fn sleeps_through(&mut self, ctx: &ShardContext, pre_vote: &Message) -> bool {
         let now = executor::now();
         let until = now + REPETITION_TIMEOUTS * ctx.config.election_timeout();
         let is_repeated = now < std::mem::replace(&mut self.hibernation.cut_off.repeats_until, until);
-        self.hibernation.state == Wakefulness::Hibernating
+        is_repeated
+            && self.hibernation.state == Wakefulness::Hibernating
             && !self.is_leader()
             && pre_vote.term <= self.raft.term().saturating_add(1)
-            && self.hibernation.watches.first().is_some_and(|leader| {
-                leader.peer != pre_vote.from
-                    && leader.is_live(&ctx.links())
-                    && (is_repeated || is_about_to_be_lost(ctx, leader))
-            })
+            && self
+                .hibernation
+                .watches
+                .first()
+                .is_some_and(|leader| leader.peer != pre_vote.from && leader.is_live(&ctx.links()))
             && !ctx.config.is_injected(InjectedBug::PreVotesWakeFollowers)
     }
 

@@ -99,6 +99,8 @@ pub(crate) struct Hibernation {
     /// This follower's leader has asked to hibernate in this term, so its silence need not mean that it is gone.
     pub(super) was_asked: bool,
     pub(super) woken_at: Instant,
+    /// The leader of a follower that has not heard from it since waking, and the time of its last message.
+    unheard_leader: Option<Box<(Watch, Instant)>>,
     pub(super) cut_off: CutOff,
     /// The peer is queued only for the state of its links, and goes back to sleep if they recover.
     is_queued_for_links: bool,
@@ -133,8 +135,13 @@ impl Hibernation {
 
     /// Forgets the agreements after a change of term or leader.
     pub(crate) fn reset(&mut self) {
-        (self.was_asked, self.cut_off) = (false, CutOff::default());
+        (self.was_asked, self.cut_off, self.unheard_leader) = (false, CutOff::default(), None);
         self.postpone();
+    }
+
+    /// Records a heartbeat or an append, after it has woken the peer.
+    pub(crate) fn hear_leader(&mut self) {
+        (self.offer, self.unheard_leader) = (None, None);
     }
 }
 
@@ -142,6 +149,7 @@ impl PeerState {
     /// Runs before the tick of a peer that is awake, and may put it to sleep. `has_backlog`: other peers are queued.
     pub(crate) fn tick_hibernation(&mut self, ctx: &ShardContext, has_backlog: bool) {
         self.lease.age();
+        self.review_unheard_leader(ctx);
         self.review_promise(ctx);
         let last_index = self.raft.last_index();
         let entries = std::mem::replace(&mut self.hibernation.last_index, last_index).abs_diff(last_index);
@@ -223,6 +231,7 @@ impl PeerState {
     /// Stops the ticks, and frees the memory that only an active peer needs.
     pub(super) fn hibernate(&mut self, ctx: &ShardContext) {
         self.hibernation.state = Wakefulness::Hibernating;
+        self.hibernation.unheard_leader = None;
         self.hibernation.watches.shrink_to_fit();
         self.mark_live_followers(&ctx.links());
         self.raft.release_memory();
@@ -289,9 +298,12 @@ impl PeerState {
         if self.is_leader() {
             self.credit_beacons(&links);
         } else {
-            silent_ticks = self.leader_silence(ctx, &links, now);
+            let (leader, heard_at) = (self.hibernation.watches.first().copied(), self.role.leader_seen_at);
+            silent_ticks = leader_silence(ctx, &links, leader, heard_at);
+            self.hibernation.unheard_leader =
+                leader.filter(|leader| leader.is_live(&links)).map(|leader| Box::new((leader, heard_at)));
             self.wake_silent_leader(ctx);
-            if let Some(shard) = self.hibernation.watches.first().and_then(|leader| leader.shard(&links)) {
+            if let Some(shard) = leader.and_then(|leader| leader.shard(&links)) {
                 // The leader was not missing while its shard was live. A later time only delays votes.
                 self.role.leader_seen_at = self.role.leader_seen_at.max(shard.last_seen(now));
             }
@@ -303,13 +315,23 @@ impl PeerState {
         silent_ticks >= ctx.config.raft.election_ticks + ctx.config.raft.election_delay_ticks && self.may_vote(now)
     }
 
-    /// Returns the ticks for which neither a message nor a beacon has come from the leader.
-    fn leader_silence(&self, ctx: &ShardContext, links: &Links, now: Instant) -> u32 {
-        if ctx.config.is_injected(InjectedBug::WokenPeerVotesAtOnce) {
-            return u32::MAX;
+    /// Makes up for missed ticks if the leader turns out to have been lost when this follower woke. Beacons show a hung
+    /// shard as live for an election timeout, which would otherwise start again.
+    fn review_unheard_leader(&mut self, ctx: &ShardContext) {
+        let Some(&(leader, heard_at)) = self.hibernation.unheard_leader.as_deref() else { return };
+        let links = ctx.links();
+        if !leader.is_live(&links) && executor::now() >= self.role.no_vote_until {
+            self.hibernation.unheard_leader = None;
+            self.raft.handle(RaftInput::Resume { silent_ticks: leader_silence(ctx, &links, Some(leader), heard_at) });
         }
-        let without_message = ctx.config.ticks_in(now.since(self.role.leader_seen_at));
-        let without_beacon = self.hibernation.watches.first().map_or(u32::MAX, |leader| leader.silent_ticks(links));
-        without_message.min(without_beacon)
     }
+}
+
+/// Returns the ticks for which neither a message nor a beacon has come from the leader.
+fn leader_silence(ctx: &ShardContext, links: &Links, leader: Option<Watch>, heard_at: Instant) -> u32 {
+    if ctx.config.is_injected(InjectedBug::WokenPeerVotesAtOnce) {
+        return u32::MAX;
+    }
+    let without_message = ctx.config.ticks_in(executor::now().since(heard_at));
+    without_message.min(leader.map_or(u32::MAX, |leader| leader.silent_ticks(links)))
 }

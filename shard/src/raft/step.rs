@@ -170,7 +170,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     }
     if is_from_leader {
         wake_briefly(shard, peer);
-        peer.hibernation.offer = None;
+        peer.hibernation.hear_leader();
     }
     // Responses to a leader's last heartbeats arrive after it has begun to hibernate.
     if message.msg_type() != MessageType::MsgHeartbeatResponse {

@@ -147,11 +147,6 @@ impl Liveness {
         state.is_log_slow
     }
 
-    /// Returns whether the newest beacon shows a remote shard as live. A shard's copy of the links is up to two ticks old.
-    pub(crate) fn is_live(&self, store: StoreId, shard: u32) -> bool {
-        self.lock().links.shard(store, shard).is_some_and(|shard| shard.is_live)
-    }
-
     /// Returns the stores that have sent no beacon for `rounds`; none if this node has no replicated region.
     pub(crate) fn unheard_stores(&self, rounds: u32) -> Vec<StoreId> {
         let state = self.lock();

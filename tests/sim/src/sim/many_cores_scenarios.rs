@@ -22,6 +22,17 @@ fn key(number: usize) -> Bytes {
     format!("key-{number:05}").into()
 }
 
+/// What clients do while a core hangs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Activity {
+    /// Nothing.
+    Idle,
+    /// They wake the followers just before beacons report the hang.
+    LateRequests,
+    /// They write throughout.
+    Writes,
+}
+
 impl Cluster {
     /// Starts nodes of `cores` cores, each of which gets a region. Returns the keys.
     fn start_with_cores(&mut self, cores: usize) -> Vec<Bytes> {
@@ -165,18 +176,28 @@ impl Cluster {
     ///
     /// # Panics
     /// If they do not.
-    pub fn hang_one_core(mut self, core: usize, is_loaded: bool) -> Duration {
+    pub fn hang_one_core(mut self, core: usize, activity: Activity) -> Duration {
         let keys = self.start_with_cores(4);
         let peers = stored_peers(&self.views()[0].engines[core], self.views()[0].store).expect("an open engine");
         let starts = Vec::from_iter(peers.into_iter().map(|peer| peer.region.start_key));
         starts.iter().for_each(|start| self.ensure_leader_on(start, 0));
         self.run_for(SETTLE);
-        if is_loaded {
+        if activity == Activity::Writes {
             self.keep_writing(&keys, Duration::from_millis(50), Duration::from_millis(200));
         }
         let (leaders, hung) = (Vec::from_iter(starts.iter().filter_map(|start| self.leader_of(start))), self.sim.now());
         assert!(leaders.iter().any(|leader| leader.node == 0), "seed {}", self.seed);
         self.sim.hang_core(self.nodes[0].sim, core, RECOVERY_LIMIT);
+        if activity == Activity::LateRequests {
+            self.run_for(self.election_timeout() * 4 / 5);
+            let followers =
+                starts.iter().flat_map(|start| [1, 2].map(|node| (start.clone(), self.find_peer(start, node))));
+            let reads = Vec::from_iter(followers.map(|(start, peer)| async move {
+                let key = Bytes::from([&start[..], b"\0"].concat());
+                Client::new(PD_ENDPOINTS).read_once(&key, peer, false).await
+            }));
+            self.sim.block_on(self.client, futures_util::future::join_all(reads), self.election_timeout() / 5);
+        }
         for leader in leaders.iter().filter(|leader| leader.node == 0) {
             assert!(self.wait_for_new_leader(leader, SETTLE), "seed {}", self.seed);
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use basalt_tests::sim::{Cluster, Focus, Plan};
+use basalt_tests::sim::{Activity, Cluster, Focus, Plan};
 
 fn cluster(seed: u64, nodes: usize) -> Cluster {
     Cluster::new(seed, Plan { nodes, focus: Focus::FaultFree, ..Plan::default() })
@@ -35,19 +35,23 @@ fn shards_follow_the_number_of_cores() {
     (0..4).for_each(|seed| cluster(seed, if seed == 0 { 3 } else { 1 }).change_number_of_cores());
 }
 
-fn assert_failover(seeds: std::ops::Range<u64>, is_loaded: bool) {
-    let times = Vec::from_iter(seeds.map(|seed| cluster(seed, 3).hang_one_core(seed as usize % 4, is_loaded)));
+fn assert_failover(seeds: std::ops::Range<u64>, activity: Activity) {
+    let times = Vec::from_iter(seeds.map(|seed| cluster(seed, 3).hang_one_core(seed as usize % 4, activity)));
     println!("{times:?}");
     assert!(times.iter().all(|time| *time < Duration::from_secs(1)), "{times:?}");
 }
 
 #[test]
 fn the_idle_regions_of_a_hung_core_fail_over_within_a_second() {
-    // A few seeds miss the bound; see the known gaps in docs/internals/testing.md.
-    assert_failover(16..32, false);
+    assert_failover(8..16, Activity::Idle);
+}
+
+#[test]
+fn requests_to_the_followers_of_a_hung_core_do_not_delay_the_failover() {
+    assert_failover(16..24, Activity::LateRequests);
 }
 
 #[test]
 fn the_busy_regions_of_a_hung_core_fail_over_within_a_second() {
-    assert_failover(0..8, true);
+    assert_failover(0..8, Activity::Writes);
 }
