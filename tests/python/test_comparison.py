@@ -4,6 +4,7 @@ import json
 import re
 import urllib.request
 
+from client.calls import get
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import kv
@@ -74,6 +75,11 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         txn = Ctl(cluster.pd_address, "--txn")
         wait_for("a good leader, despite the rule", lambda: cluster.place(b"").leader.store_id != odd)
         assert "dropped" not in txn("scan")
+        meta = cluster.place(b"").region
+        [odd_peer] = (peer for peer in meta.peers if peer.store_id == odd)
+        for how in "replica_read", "stale_read":
+            answer = cluster.client_of(meta, odd_peer).using(**{how: True}).ask(get(b"dropped", cluster.timestamps(1)))
+            assert answer.region_error.HasField("not_leader"), answer
         assert "differ; follow the advice" in ctl.error("operator", "add", "remove-peer", str(region), str(odd))
         prefer = ["prefer-replica", "--region", str(region), "--store"]
         assert "on store 999" in ctl.error(*prefer, "999")

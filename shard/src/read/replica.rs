@@ -104,6 +104,9 @@ fn start_replica_read(
     if peer.has_hash_mismatch() {
         return Err(RegionError::Diverged(peer.meta.region_id()));
     }
+    if peer.is_outvoted(peer.meta.peer.id) && !peer.is_leader() {
+        return Err(RegionError::NotLeader { region: peer.meta.region_id(), leader: peer.leader_peer() });
+    }
     if shard.readable_index(peer) < index {
         // The peer was replaced after it requested the read index.
         return Err(RegionError::StaleCommand);
