@@ -31,6 +31,15 @@ pub(super) fn rpc_context() -> rpc::CallContext {
     rpc::CallContext::with_deadline(executor::now() + RPC_TIMEOUT)
 }
 
+fn accept((status, value): (u16, Value)) -> Result<Value> {
+    if status == 200 {
+        return Ok(value);
+    }
+    let message = value.as_str().map_or_else(|| value.to_string(), str::to_string);
+    ensure!(!message.is_empty(), "PD responded with HTTP status {status}");
+    bail!(message)
+}
+
 impl Cluster {
     /// Connects to the PD leader, which it learns from the first of `addresses` that responds.
     pub(super) async fn connect(addresses: &[String], tls: Option<net::Tls>) -> Result<Cluster> {
@@ -76,6 +85,19 @@ impl Cluster {
     /// # Errors
     /// PD is unreachable or rejects the request. The error then carries PD's message.
     pub(super) async fn http(&self, request: &PdRequest) -> Result<Value> {
+        accept(self.exchange(request).await?)
+    }
+
+    /// Like [`http`](Self::http), but returns `null` if PD lacks the route, as the stock PD or an older release may.
+    pub(super) async fn http_if_known(&self, request: &PdRequest) -> Result<Value> {
+        match self.exchange(request).await? {
+            (404, _) => Ok(Value::Null),
+            response => accept(response),
+        }
+    }
+
+    /// Returns the status and the body of PD's response.
+    async fn exchange(&self, request: &PdRequest) -> Result<(u16, Value)> {
         let body = request.body.as_ref().map(Value::to_string).unwrap_or_default();
         let prefix =
             if ["/pd/", "/basalt/"].iter().any(|root| request.path.starts_with(root)) { "" } else { "/pd/api/v1" };
@@ -87,12 +109,7 @@ impl Cluster {
             net::fetch(&self.pd_url, self.channels.tls.as_ref(), request_line, body.as_bytes(), timeout).await?;
         warnings.iter().for_each(|warning| super::console::note(&format!("PD {warning}")));
         let value = serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).trim().into());
-        if status == 200 {
-            return Ok(value);
-        }
-        let message = value.as_str().map_or_else(|| value.to_string(), str::to_string);
-        ensure!(!message.is_empty(), "PD responded with HTTP status {status}");
-        bail!(message)
+        Ok((status, value))
     }
 
     /// Passes all regions that PD knows to `visit`, in key order.

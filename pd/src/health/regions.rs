@@ -36,6 +36,8 @@ pub struct RegionFacts<'a> {
     pub down_peers: &'a [PeerStats],
     /// The peers that wait for a snapshot.
     pub pending_peers: &'a [Peer],
+    /// The stores whose replicas differ and are kept. No snapshot lets such a peer catch up.
+    pub kept_stores: &'a [u64],
     /// The numbers of voters and of peers that the region should have.
     pub wanted: (usize, usize),
 }
@@ -51,14 +53,15 @@ impl RegionFacts<'_> {
             let is_down = self.down_peers.iter().any(|down| down.peer.is_some_and(|down| down.id == peer.id));
             alive.contains(&peer.store_id) && !is_down
         };
+        let is_current = |peer: &&Peer| self.pending_peers.iter().all(|pending| pending.id != peer.id);
+        let can_catch_up = |peer: &&Peer| is_current(peer) || !self.kept_stores.contains(&peer.store_id);
         match fault {
             RegionFault::Unavailable => [INCOMING, OUTGOING].iter().any(|roles| {
                 let voters = || self.peers.iter().filter(|peer| roles.contains(&peer.role()));
-                voters().filter(is_reachable).count() * 2 <= voters().count()
+                voters().filter(is_reachable).filter(can_catch_up).count() * 2 <= voters().count()
             }),
             RegionFault::Leaderless => !self.leader.is_some_and(|leader| alive.contains(&leader.store_id)),
             RegionFault::UnderReplicated => {
-                let is_current = |peer: &&Peer| self.pending_peers.iter().all(|pending| pending.id != peer.id);
                 let healthy = || self.peers.iter().filter(is_reachable).filter(is_current);
                 let voters = healthy().filter(|peer| INCOMING.contains(&peer.role())).count();
                 voters < self.wanted.0 || healthy().count() < self.wanted.1

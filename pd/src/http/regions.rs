@@ -4,6 +4,7 @@ use super::encoding::{Query, query_key, unescape, unhex};
 use super::{Failure, Reply, json_body, ok};
 use crate::leader::LeaderState;
 use crate::leader::regions::checks::CHECKS;
+use crate::leader::regions::health::is_silent;
 use crate::leader::scheduling::split::split_at;
 use crate::slices::visit_all;
 use base::codec::memcomparable;
@@ -60,6 +61,10 @@ pub(super) async fn list(leader_state: &LeaderState, path: &[&str], query: &Quer
             ["check", "hist-size"] => return histogram(&region_tree, query, Region::size_mib, 1).await,
             ["check", "hist-keys"] => {
                 return histogram(&region_tree, query, |region| region.approximate_keys, HISTOGRAM_KEYS_MIN).await;
+            }
+            ["check", "silent-leader"] => {
+                let now_s = executor::unix_time().seconds();
+                lists.select(region_tree.iter(), |region| is_silent(region, now_s)).await?
             }
             ["check", name] => {
                 let (_, check) = CHECKS.into_iter().find(|(known, _)| known == name).ok_or_else(Failure::not_found)?;

@@ -105,12 +105,13 @@ async fn check(cluster: &Cluster, report: &mut Report) {
         report.unchecked("the stores' links and SSTs", &error);
     }
     stores.add_to(report);
-    match regions::inspect(cluster, &stores.alive()).await {
+    let differences = Box::pin(differences::check(cluster, report)).await.unwrap_or_else(|error| {
+        report.unchecked("the comparisons of replicas", &error);
+        Vec::new()
+    });
+    match regions::inspect(cluster, &stores.alive(), &differences).await {
         Ok(regions) => regions.add_to(report, stores.is_single_node()),
         Err(error) => report.unchecked("the regions", &error),
-    }
-    if let Err(error) = Box::pin(differences::check(cluster, report)).await {
-        report.unchecked("the comparisons of replicas", &error);
     }
     if let Err(error) = Box::pin(notices::check(cluster, report)).await {
         report.unchecked("the log backup, the change feeds and GC", &error);

@@ -6,9 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use bytes::Bytes;
 use pd::health::{RegionFacts, RegionFault as Fault};
-use proto::metapb::{Peer, PeerRole};
+use pd_client::Difference;
+use proto::metapb::{Peer, PeerRole, Region};
 use proto::pdpb;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Finding, Report};
 use crate::ctl::cluster::Cluster;
@@ -25,17 +26,21 @@ pub(super) struct Regions {
 }
 
 /// Judges each region that PD knows.
-pub(super) async fn inspect(cluster: &Cluster, alive: &BTreeSet<u64>) -> Result<Regions> {
-    // Only PD can tell how many peers the placement rules require.
-    let short = cluster.http(&get("/regions/check/miss-peer", Format::Regions)).await?;
-    let short: BTreeSet<u64> = items(&short["regions"]).filter_map(|region| region["id"].as_u64()).collect();
+pub(super) async fn inspect(cluster: &Cluster, alive: &BTreeSet<u64>, differences: &[Difference]) -> Result<Regions> {
+    // Only PD knows how many peers the placement rules require, and the age of the heartbeats.
+    let ids = |list: Value| BTreeSet::from_iter(items(&list["regions"]).filter_map(|region| region["id"].as_u64()));
+    let short = ids(cluster.http(&get("/regions/check/miss-peer", Format::Regions)).await?);
+    let silent = ids(cluster.http_if_known(&get("/regions/check/silent-leader", Format::Regions)).await?);
     let (mut regions, mut covered) = (Regions::default(), Bytes::new());
-    let judge = |region: pdpb::Region| {
+    let judge = |mut region: pdpb::Region| {
         let Some(meta) = &region.region else { return };
         regions.total += 1;
         regions.holes += usize::from(meta.start_key > covered);
         covered = meta.end_key.clone();
-        let fault = fault(&region, &meta.peers, alive).or(short.contains(&meta.id).then_some(Fault::UnderReplicated));
+        region.leader.take_if(|_| silent.contains(&meta.id));
+        let kept = if region.pending_peers.is_empty() { Vec::new() } else { kept_stores(differences, meta) };
+        let fault =
+            fault(&region, &meta.peers, &kept, alive).or(short.contains(&meta.id).then_some(Fault::UnderReplicated));
         if let Some(fault) = fault {
             regions.faulty.entry(fault).or_default().push(meta.id);
         }
@@ -45,15 +50,21 @@ pub(super) async fn inspect(cluster: &Cluster, alive: &BTreeSet<u64>) -> Result<
     Ok(regions)
 }
 
+fn kept_stores(differences: &[Difference], region: &Region) -> Vec<u64> {
+    let overlaps =
+        |(start, end): (Bytes, Bytes)| base::keys::overlaps(&start, &end, &region.start_key, &region.end_key);
+    differences.iter().filter(|found| overlaps(found.range())).flat_map(Difference::kept_stores).collect()
+}
+
 /// Takes the peers that a region has for those that it should have.
-fn fault(region: &pdpb::Region, peers: &[Peer], alive: &BTreeSet<u64>) -> Option<Fault> {
+fn fault(region: &pdpb::Region, peers: &[Peer], kept_stores: &[u64], alive: &BTreeSet<u64>) -> Option<Fault> {
     let pdpb::Region { leader, down_peers, pending_peers, .. } = region;
     let voters = peers.iter().filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter)).count();
     // A learner that waits for its first snapshot is part of every move.
     let is_joining =
         |peer: &&Peer| peer.role() == PeerRole::Learner && pending_peers.iter().any(|other| other.id == peer.id);
     let wanted = (voters, peers.len() - peers.iter().filter(is_joining).count());
-    RegionFacts { peers, leader: *leader, down_peers, pending_peers, wanted }.worst_fault(alive)
+    RegionFacts { peers, leader: *leader, down_peers, pending_peers, kept_stores, wanted }.worst_fault(alive)
 }
 
 impl Regions {
@@ -72,7 +83,7 @@ mod tests {
     use super::*;
 
     /// Judges a region with one peer per letter, led by the first: voter, learner, incoming or demoting voter, or
-    /// pending voter. The store of an upper-case peer is alive.
+    /// pending voter. `K` is kept, and `S` is both kept and pending. The store of an upper-case peer is alive.
     fn judge(letters: &str) -> Option<Fault> {
         let (mut region, mut peers, mut alive) = (pdpb::Region::default(), Vec::new(), BTreeSet::new());
         for (id, letter) in (1..).zip(letters.chars()) {
@@ -85,19 +96,20 @@ mod tests {
             let peer = Peer { id, store_id: id, role: role.into(), ..Default::default() };
             peers.push(peer);
             alive.extend(letter.is_uppercase().then_some(id));
-            region.pending_peers.extend((letter == 'P').then_some(peer));
+            region.pending_peers.extend("PS".contains(letter).then_some(peer));
         }
         region.leader = peers.first().copied();
-        fault(&region, &peers, &alive)
+        let kept = (1..).zip(letters.chars()).filter(|(_, letter)| "KS".contains(*letter)).map(|(id, _)| id);
+        fault(&region, &peers, &Vec::from_iter(kept), &alive)
     }
 
     #[test]
     fn a_region_has_its_worst_fault() {
         for (fault, cases) in [
             (None, "V VVV VVVL VVID"),
-            (Some(Fault::UnderReplicated), "VVv VVP VVVl VVVvv VViD"),
+            (Some(Fault::UnderReplicated), "VVv VVP VVVl VVVvv VViD VvP VvK VVS"),
             (Some(Fault::Leaderless), "vVV"),
-            (Some(Fault::Unavailable), "v Vv Vvv VVvv VvvLL VviD VvId"),
+            (Some(Fault::Unavailable), "v Vv Vvv VVvv VvvLL VviD VvId VvS"),
         ] {
             for letters in cases.split(' ') {
                 assert_eq!(judge(letters), fault, "{letters}");

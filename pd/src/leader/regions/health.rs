@@ -43,12 +43,20 @@ pub(crate) struct RegionHealth {
 
 impl RegionHealth {
     /// Counts a region whose rules ask for `wanted` voters and peers.
-    fn add(&mut self, region: &Region, wanted: (usize, usize), connected: &BTreeSet<u64>, now_s: u64) {
+    fn add(
+        &mut self,
+        region: &Region,
+        wanted: (usize, usize),
+        kept_stores: &[u64],
+        connected: &BTreeSet<u64>,
+        now_s: u64,
+    ) {
         let facts = RegionFacts {
             peers: &region.meta.peers,
-            leader: region.leader.filter(|_| now_s.saturating_sub(region.reported_s) < LEADERLESS_AFTER_S),
+            leader: region.leader.filter(|_| !is_silent(region, now_s)),
             down_peers: &region.down_peers,
             pending_peers: &region.pending_peers,
+            kept_stores,
             wanted,
         };
         let faults @ [unavailable, leaderless, under_replicated] =
@@ -61,6 +69,11 @@ impl RegionHealth {
             self.by_worst_fault[worst] += 1;
         }
     }
+}
+
+/// Returns whether the leader that PD knows has stopped reporting the region.
+pub(crate) fn is_silent(region: &Region, now_s: u64) -> bool {
+    region.leader.is_some() && now_s.saturating_sub(region.reported_s) >= LEADERLESS_AFTER_S
 }
 
 /// Keeps [`super::Regions::health`] current until the term ends.
@@ -111,7 +124,10 @@ fn count_batch(
     let (now_s, mut last) = (executor::unix_time().seconds(), None);
     for region in region_tree.after_id(cursor).take(BATCH) {
         let wanted = scheduler.rules().wanted(region);
-        health.add(region, wanted, connected, now_s);
+        let pending = region.pending_peers.iter().map(|peer| peer.store_id);
+        let kept =
+            Vec::from_iter(pending.filter(|store| scheduler.controller().verdicts.is_kept(&region.meta, *store)));
+        health.add(region, wanted, &kept, connected, now_s);
         let end = &region.meta.end_key;
         health.holes += usize::from(!end.is_empty() && region_tree.by_key(end).is_none());
         for (count, (_, check)) in health.by_check.iter_mut().zip(CHECKS) {
@@ -172,7 +188,7 @@ mod tests {
             ("v* vx ix o", 3, 0, [1, 1, 0]),
         ] {
             let ((region, connected), mut health) = (build(spec), RegionHealth::default());
-            health.add(&region, (3, wanted_peers), &connected, age_s);
+            health.add(&region, (3, wanted_peers), &[], &connected, age_s);
             assert_eq!([health.unavailable, health.under_replicated, health.leaderless], expected, "{spec}");
         }
     }

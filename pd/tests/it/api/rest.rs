@@ -59,6 +59,7 @@ fn routes_return_the_json_that_tools_expect() {
             ("/pd/api/v1/schedulers", "/1", json!("balance-region-scheduler")),
             ("/pd/api/v1/scheduler-config", "/balance-leader-scheduler/batch", json!(4)),
             ("/pd/api/v1/stores/limit", "/1/add-peer", json!(15.0)),
+            ("/pd/api/v1/regions/check/silent-leader", "/count", json!(0)),
             ("/pd/api/v1/regions/check/miss-peer", "/count", json!(3)),
             ("/pd/api/v1/operators/records", "", json!([])),
             ("/pd/api/v1/config", "/replication/location-labels", json!("")),
