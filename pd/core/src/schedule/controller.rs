@@ -296,8 +296,12 @@ impl Controller {
                 self.region_removed(id, now);
                 continue;
             };
-            let Some(operator) = self.running.get(&id) else { continue };
-            if operator.is_timed_out(now) {
+            let Some(operator) = self.running.get_mut(&id) else { continue };
+            if operator.is_timed_out(now)
+                && operator.step().is_some_and(|step| step.awaits_running_snapshot(cluster, region))
+            {
+                operator.extend(now);
+            } else if operator.is_timed_out(now) {
                 self.finish(id, OperatorStatus::Timeout, "the deadline passed", now);
             } else if operator.sent.is_none_or(|sent| now.since(sent) >= RESEND_INTERVAL) {
                 commands.extend(self.observe(cluster, region));
@@ -498,6 +502,24 @@ mod tests {
         assert_eq!(last_status(&env), OperatorStatus::Cancel);
         assert!(!env.controller.is_schedulable(1, NOW), "the region is in its cooldown");
         assert!(env.controller.is_schedulable(1, NOW + COOLDOWN_AFTER_CANCEL));
+    }
+
+    #[test]
+    fn a_learner_may_take_as_long_as_its_snapshot_runs() {
+        let mut env = TestCluster::new(3);
+        env.region(1, &[voter(1)]);
+        env.with(|controller, cluster| controller.admit(cluster, make_up(2))).expect("admitted");
+        let Some(&Step::AddLearner(learner)) = env.controller.running[&1].step() else { panic!("no learner") };
+        let mut report = heartbeat(1, ("", ""), 2, &[voter(1), learner]);
+        report.pending_peers.push(learner);
+        env.report(report);
+        let runs = [(600, 1), (1200, 1), (1800, 0)].map(|(after, snapshots)| {
+            env.now = NOW + Duration::from_secs(after);
+            env.stores.values_mut().for_each(|store| (store.last_heartbeat, store.snapshots) = (env.now, snapshots));
+            env.with(|controller, cluster| controller.tick(cluster));
+            env.controller.running.contains_key(&1)
+        });
+        assert_eq!((runs, last_status(&env)), ([true, true, false], OperatorStatus::Timeout));
     }
 
     #[test]

@@ -208,6 +208,12 @@ impl Operator {
         now >= self.deadline || now >= self.step_deadline
     }
 
+    /// Restarts both timeouts, because the current step makes progress.
+    pub fn extend(&mut self, now: Instant) {
+        self.step_deadline = now + self.step().map_or(Duration::ZERO, Step::timeout);
+        self.deadline = self.step_deadline + REGION_TIMEOUT;
+    }
+
     /// Formats the operator as PD does.
     pub fn describe(&self, now: Instant) -> String {
         let steps: Vec<String> =

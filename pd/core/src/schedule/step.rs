@@ -76,6 +76,18 @@ impl Step {
         }
     }
 
+    /// Returns whether the step's learner is pending while its store reports snapshots. The nodes abort a
+    /// snapshot that makes no progress.
+    pub fn awaits_running_snapshot(&self, cluster: &Cluster<'_>, region: &Region) -> bool {
+        let has_snapshot = |peer: &Peer| {
+            cluster
+                .stores
+                .get(&peer.store_id)
+                .is_some_and(|store| store.snapshots > 0 && store.is_connected(cluster.now))
+        };
+        matches!(self, Step::AddLearner(peer) if is_pending(region, peer.id) && has_snapshot(peer))
+    }
+
     /// Returns the step's state according to the last heartbeat. `version` is the region's at the operator's start.
     ///
     /// A step that would leave the region without a healthy quorum is never ready.
