@@ -84,14 +84,16 @@ async fn show(pd: &PdClient, console: &Console) -> Result<()> {
 
 async fn resolve(client: &Client, start_ts: u64, force: Option<Outcome>, console: &Console) -> Result<()> {
     let now = client.timestamp().await?;
+    // The stores refuse to check such a transaction, and all reads between now and then.
+    let is_future = start_ts >= now;
     ensure!(
-        start_ts < now,
-        "timestamp {start_ts} is in the future; such a lock cannot be resolved, and holds no GC back"
+        !is_future || force == Some(Outcome::Rollback),
+        "timestamp {start_ts} is in the future, so its locks can only be discarded; add `--force rollback`"
     );
     let (resolved, forced, failure) = (Cell::new(0), Cell::new(0), RefCell::new(None));
     let visit = async |mut locks: Vec<LockInfo>| {
         locks.retain(|lock| lock.lock_version == start_ts);
-        if Box::pin(client.resolve_locks(&locks, LockPolicy::Force, Extent::Keys)).await.is_ok() {
+        if !is_future && Box::pin(client.resolve_locks(&locks, LockPolicy::Force, Extent::Keys)).await.is_ok() {
             return resolved.set(resolved.get() + locks.len());
         }
         // One lock fails its whole batch, and only that lock may be forced.
@@ -106,7 +108,7 @@ async fn resolve(client: &Client, start_ts: u64, force: Option<Outcome>, console
             }
         }
     };
-    let targets = GcPoints { cluster: start_ts + 1, ..GcPoints::default() };
+    let targets = GcPoints { cluster: if is_future { u64::MAX } else { start_ts + 1 }, ..GcPoints::default() };
     let missed = Box::pin(server::scan_locks(client, &targets, &visit)).await;
     failure.take().map_or(Ok(()), Err)?;
     if let Some(missed) = missed.first() {
@@ -124,6 +126,10 @@ async fn resolve(client: &Client, start_ts: u64, force: Option<Outcome>, console
 
 /// Removes one lock, and returns whether that took force.
 async fn finish(client: &Client, lock: &LockInfo, force: Option<Outcome>, now: u64) -> Result<bool> {
+    if lock.lock_version >= now {
+        client.force_lock(lock, 0).await?;
+        return Ok(true);
+    }
     match (client.resolve_locks(std::slice::from_ref(lock), LockPolicy::Force, Extent::Keys).await, force) {
         (Ok(_), _) => Ok(false),
         (Err(client::Error::Refused { .. }), Some(outcome)) => {

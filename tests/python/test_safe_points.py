@@ -226,18 +226,24 @@ def test_the_nodes_collect_beside_a_bad_lock_and_a_tidb_in_a_keyspace(start):
         assert b"secret".hex().upper() not in message + ctl("gc")
 
 
-def test_a_future_safe_point_of_an_older_release_is_ignored_and_reset(folder, start):
-    data = folder / "ahead" / "data"
+@pytest.mark.parametrize("was_cleared", [False, True])
+def test_a_future_safe_point_of_an_older_release_is_ignored_and_reset(folder, start, was_cleared):
+    data = folder / f"ahead-{was_cleared}" / "data"
     data.mkdir(parents=True)
     subprocess.run(["tar", "-C", data, "-xf", Path(__file__).parent / "released/safe-point-ahead.tar.xz"], check=True)
-    with start("ahead", api_version=kv.V2, config=CLIENT_GC) as cluster:
+    with start(data.parent.name, api_version=kv.V2, config=CLIENT_GC) as cluster:
         ctl = Ctl(cluster.pd_address)
+        record = {"format": 1, "obstacles": [], "resolver": None, "attempted": 0, "attempts": 0}
+        cleared = {"cluster": cluster.timestamps(1) if was_cleared else 0, "keyspaces": {}}
+        etcd_put(cluster, "/basalt/gc/clearance", json.dumps({**record, "cleared": cleared}))
         write(cluster, SHOP + b"k")
+        written = cluster.timestamps(1)
+        time.sleep(0.5)  # Several polls, which give the nodes a later timestamp as their safe point.
         wait_for("a problem", lambda: "ctl gc reset-safe-point" in problems(cluster), 20)
         assert versions(cluster, SHOP + b"k") == 2
         assert [len(ctl.json("gc", "reset-safe-point")["changes"]) for _ in range(2)] == [2, 0]
         now = cluster.timestamps(1)
         assert hold(cluster, b"backup", now) < now
-        collect(cluster, now)
+        collect(cluster, written if was_cleared else now)
         wait_for_gc(cluster, SHOP + b"k")
         wait_for("health", lambda: not problems(cluster))

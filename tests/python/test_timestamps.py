@@ -8,7 +8,8 @@ from client import calls
 from client.answers import abort_of, committed, only, region_error, stored
 from client.calls import MAX, get, prewrite, put, scan_lock
 from client.cluster import CALL_SECONDS
-from client.codec import compose
+from client.codec import compose, encoded
+from client.ctl import Ctl
 from client.every import READS_AT, requests
 from client.process import stopped
 from client.protos import ImportStub, kv, pdpb, sst
@@ -30,6 +31,23 @@ def test_a_timestamp_of_the_future_is_refused(cluster, client, key, name):
     # Clients look for these words.
     assert "invalid max_ts update" in error.message
     assert stored(client, key) == kv.MvccInfo()
+
+
+@pytest.mark.parametrize("future", [2**63, MAX])
+def test_a_future_lock_of_an_older_release_can_be_discarded(cluster, client, key, future):
+    # A lock's type, primary key, start timestamp and TTL. The numbers are varints, as in protobuf.
+    lock = b"D\x02p" + kv.GetRequest(version=future).SerializeToString()[1:] + b"\x01"
+    assert client.ask(kv.RawPutRequest(cf="lock", key=encoded(key), value=lock)) == kv.RawPutResponse()
+    assert stored(client, key).lock.start_ts == future
+    ctl, resolve = Ctl(cluster.pd_address), ["gc", "resolve", str(future)]
+    assert "add `--force rollback`" in ctl.error(*resolve, "--force", "commit")
+    assert ctl.json(*resolve, "--force", "rollback")["forced"] == 1
+    assert stored(client, key) == kv.MvccInfo()
+
+
+def test_a_future_rollback_leaves_its_key_writable(cluster, client, key):
+    assert client.ask(calls.resolve(cluster.timestamps(1) + compose(HOUR_MS), 0, key)) == kv.ResolveLockResponse()
+    committed(client, cluster.timestamps(1), cluster.timestamps(1), {key: b"v"})
 
 
 def test_what_was_refused_raises_nothing(cluster, client, key):

@@ -45,6 +45,7 @@ pub(super) fn keyspace_of(client: &Client, key: &[u8]) -> Option<u32> {
 }
 
 /// Passes all locks with a start timestamp below `targets` to `visit`, a page at a time. A lock may come twice.
+/// The largest target selects all locks.
 pub async fn scan_locks(
     client: &Client,
     targets: &GcPoints,
@@ -151,7 +152,8 @@ async fn scan_region(
             return Err(format!("a key keeps {PAGE_LOCKS} or more shared locks"));
         }
         // A transaction that started at the safe point may still run.
-        visit(holders().filter(|lock| lock.lock_version < part.target).cloned().collect()).await;
+        visit(holders().filter(|lock| lock.lock_version < part.target || part.target == u64::MAX).cloned().collect())
+            .await;
         // The shared locks of one key may fill many pages.
         let may_continue = !last.shared_lock_infos.is_empty() && page.len() >= PAGE_LOCKS as usize;
         scan.start_key = if may_continue { last.key.clone() } else { [&last.key[..], &[0]].concat().into() };

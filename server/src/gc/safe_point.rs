@@ -29,7 +29,7 @@ const DOUBLINGS_MAX: u32 = 6;
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let mut watcher =
-        Watcher { node: &node, host: &host, pd: &pd, newest_ts: 0, sent: None, seen: (0, executor::now()) };
+        Watcher { node: &node, host: &host, pd: &pd, newest_ts: 0, sent: None, floor: 0, seen: (0, executor::now()) };
     let mut review = Review::default();
     loop {
         let step = async {
@@ -53,6 +53,8 @@ struct Watcher<'a> {
     newest_ts: u64,
     /// The safe points and the cleared points that the cores have.
     sent: Option<(GcPoints, GcPoints)>,
+    /// The cluster's safe point that the cores have, or 0 if it was in the future and so awaits a reset.
+    floor: u64,
     /// The record's revision, and when this node first saw it.
     seen: (i64, Instant),
 }
@@ -88,8 +90,8 @@ impl Watcher<'_> {
     fn broadcast(&mut self, safe_points: &GcPoints, cleared: &GcPoints) {
         let next = (safe_points.map(|ts| ts.min(self.newest_ts)), cleared.clone());
         // A recovered PD may have forgotten keyspaces. Without their own safe points, they would be collected up to the
-        // cluster's, which the engines never lower. A repaired safe point may be as low, until it next advances.
-        if self.sent.as_ref().is_some_and(|sent| *sent == next || next.0.cluster < sent.0.cluster) {
+        // cluster's, which the engines never lower.
+        if self.sent.as_ref() == Some(&next) || next.0.cluster < self.floor {
             return;
         }
         tracing::info!(safe_point = safe_points.cluster, cleared = cleared.cluster, "updated the GC safe point");
@@ -98,6 +100,7 @@ impl Watcher<'_> {
             self.host.control(core, ShardMessage::ClearedPoints(convert(&next.1)));
             self.host.control(core, ShardMessage::SafePoint(convert(&next.0)));
         }
+        self.floor = if safe_points.cluster > self.newest_ts { 0 } else { safe_points.cluster };
         self.sent = Some(next);
     }
 

@@ -159,7 +159,15 @@ impl Request {
         self.inject_into_resolve_lock(&mut message);
         if !message.keys.is_empty() {
             let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
-            return self.command(job, move |reader| command::resolve_keys(reader, &message)).await;
+            // A rollback record in the future would fail all writes of its key. It is not needed either, because no
+            // prewrite with that timestamp is accepted.
+            let skips_record = message.commit_version == 0 && self.is_future(TimeStamp(message.start_version)).await;
+            let work = move |reader: &Reader<'_, RegionView>| {
+                let mut planned = command::resolve_keys(reader, &message)?;
+                planned.plan.changes.retain(|change| !skips_record || change.cf() != mvcc::Cf::Write);
+                Ok(planned)
+            };
+            return self.command(job, work).await;
         }
         let (context, count) = (message.context.take(), message.txn_infos.len());
         let decide =

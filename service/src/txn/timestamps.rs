@@ -25,6 +25,14 @@ impl Request {
         Ok(checked?)
     }
 
+    /// Returns whether `ts` is known to be too far ahead to be stored.
+    pub(super) async fn is_future(&self, ts: TimeStamp) -> bool {
+        matches!(
+            self.service.concurrency.clock.check_stored(&self.service.host, ts).await,
+            Err(StoredTsError::Future(_))
+        )
+    }
+
     /// Checks the highest timestamp that a command may store.
     pub(super) async fn check_stored_ts(&self, ts: TimeStamp) -> Outcome<()> {
         self.service.concurrency.clock.check_stored(&self.service.host, ts).await.map_err(|error| match error {
