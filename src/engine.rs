@@ -42,8 +42,7 @@ impl EngineSource for RocksSource {
         encryption::keys_of_files(data_dir, |path| server::may_be_encrypted(data_dir, path))
     }
     fn has_sst(&self, dir: &Path, file: &engine::SstFile) -> bool {
-        // An encrypted file also has a header.
-        std::fs::metadata(dir.join(format!("{:06}.sst", file.number))).is_ok_and(|found| found.len() >= file.bytes)
+        encryption::is_whole_file(&dir.join(format!("{:06}.sst", file.number)), file.bytes).unwrap_or(false)
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);

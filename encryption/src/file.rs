@@ -45,6 +45,13 @@ pub(crate) fn read_start(file: &File) -> io::Result<Vec<u8>> {
     file.take(HEADER_PREFIX_BYTES as u64).read_to_end(&mut start).map(|_| start)
 }
 
+/// Returns whether a file has all `bytes` of its content, after a recognizable header if it is encrypted. Blocks.
+pub fn is_whole_file(path: &std::path::Path, bytes: u64) -> io::Result<bool> {
+    let file = File::open(path)?;
+    let header = if key_of(&read_start(&file)?)?.is_some() { HEADER_BYTES } else { 0 };
+    Ok(file.metadata()?.len() == header + bytes)
+}
+
 impl Encryption {
     /// Returns the header and the keystream for a new file, or `None` if it is plain text.
     pub fn start_file(&self) -> Option<(Vec<u8>, Keystream)> {

@@ -30,7 +30,7 @@ mod usage;
 pub use cipher::{Cipher, IV_BYTES, Method};
 pub use data_key::{KeyHold, KeyId, KeyInfo, Keystream};
 pub use error::{DecryptError, KeyError};
-pub use file::{FileReader, FileWriter, HEADER_BYTES, HEADER_PREFIX_BYTES, has_header, key_of};
+pub use file::{FileReader, FileWriter, HEADER_BYTES, HEADER_PREFIX_BYTES, has_header, is_whole_file, key_of};
 pub use key_file::KEY_FILES;
 pub use keys::{Encryption, Settings};
 pub use master_key::{MasterKey, MasterKeyFile, RecoverError, RecoveredKey, WrappingKey};

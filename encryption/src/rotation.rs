@@ -27,6 +27,8 @@ const NEWEST_KEY_FILE: &str = "newest-key-id";
 
 /// The longest time between two checks of the current key's age.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two checks that the key files exist.
+const PRESENCE_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Encryption {
     /// Reads the data keys of `dir`, if it has any. Changes no file. The caller must hold the directory's lock.
@@ -103,8 +105,31 @@ impl Encryption {
     }
 
     /// Replaces the data key whenever it is older than the rotation period. After a failure, such as a full disk, the
-    /// current key stays in use until the next attempt. Runs until it is dropped.
+    /// current key stays in use until the next attempt. Also rewrites key files that were deleted. Runs until it is dropped.
     pub async fn rotate_periodically(self, dir: PathBuf) {
+        futures_util::future::join(Box::pin(self.rotate(&dir)), Box::pin(self.restore_deleted_files(&dir))).await;
+    }
+
+    /// Without the files, the keys exist only in memory, and the next restart would lose all data.
+    async fn restore_deleted_files(&self, dir: &Path) {
+        let Some(shared) = self.0.as_ref().filter(|_| self.has_keys()) else { return };
+        loop {
+            executor::sleep(PRESENCE_INTERVAL).await;
+            let _changing = shared.changing.lock().await;
+            let Ok(names) = executor::fs::read_dir(dir).await else { continue };
+            if KEY_FILES.iter().any(|file| !names.iter().any(|name| name == file)) {
+                let state = shared.state().clone();
+                match store(shared, dir, state).await {
+                    Ok(()) => tracing::warn!(dir = %dir.display(), "a file with data keys was deleted; wrote it again"),
+                    Err(error) => {
+                        tracing::error!(%error, "a file with data keys is missing; do not restart this process")
+                    }
+                }
+            }
+        }
+    }
+
+    async fn rotate(&self, dir: &Path) {
         let Some(shared) = self.0.as_ref().filter(|_| self.is_enabled()) else { return };
         let (method, period) = (shared.settings.method, shared.settings.rotation_period);
         loop {
@@ -112,7 +137,7 @@ impl Encryption {
             // A key from the future must not outlive a correction of the clock.
             let age = Duration::from_secs(executor::unix_time().seconds().abs_diff(created_at_s));
             if age >= period
-                && let Err(error) = add_key(shared, &dir, method).await
+                && let Err(error) = add_key(shared, dir, method).await
             {
                 tracing::warn!(%error, "failed to rotate the data key; the current one stays in use");
             }

@@ -109,7 +109,7 @@ pub(crate) async fn run(node: Arc<Node>, host: Rc<CoreHost>) {
     futures_util::join!(encryption.clone().rotate_periodically(dir.clone()), scan);
 }
 
-/// Fails if an engine lacks one of its SSTs. The key of that file is unknown, and the operator may put the file back.
+/// Fails if an engine lacks one of its SSTs, or its header. That file's key is unknown, and the operator may put it back.
 async fn check_ssts_exist(node: &Node, host: &CoreHost) -> io::Result<()> {
     let list = async |host: Rc<CoreHost>| {
         Vec::from_iter(host.shards().iter().map(|shard| (shard.ctx.id, shard.ctx.engine.clone())))
@@ -124,7 +124,7 @@ async fn check_ssts_exist(node: &Node, host: &CoreHost) -> io::Result<()> {
                 // A compaction may have replaced them meanwhile.
                 match live()?.iter().find(|file| absent.contains(&file.number)) {
                     Some(file) => {
-                        Err(io::Error::other(format!("SST {} of shard {shard} is missing or truncated", file.number)))
+                        Err(io::Error::other(format!("SST {} of shard {shard} is missing or damaged", file.number)))
                     }
                     None => Ok(()),
                 }

@@ -355,7 +355,21 @@ def test_retired_and_unused_keys_go_and_no_data_with_them(tmp_path):
     assert "is not in data-keys" not in (tmp_path / "node.log").read_text()
 
 
-def test_no_key_is_removed_while_an_sst_is_missing(tmp_path):
+def test_deleted_key_files_are_written_again(tmp_path):
+    secrets, config = Secrets(), settings(key=key_file(tmp_path, "master"))
+    with running(tmp_path, config) as cluster:
+        secrets.write(cluster)
+        paths = list(tmp_path.glob("*/data-keys*"))
+        assert len(paths) == 4
+        for path in paths:
+            path.unlink()
+        wait_for("the key files", lambda: all(path.exists() for path in paths))
+    with running(tmp_path, config) as cluster:
+        secrets.assert_whole(cluster)
+
+
+@pytest.mark.parametrize("lost", ["file", "header"])
+def test_no_key_is_removed_while_that_of_an_sst_is_unknown(tmp_path, lost):
     secrets, key, log = Secrets(), key_file(tmp_path, "master"), tmp_path / "node.log"
     with running(tmp_path, settings(key=key)) as cluster:
         secrets.write(cluster)
@@ -363,9 +377,11 @@ def test_no_key_is_removed_while_an_sst_is_missing(tmp_path):
         os.waitid(os.P_PID, cluster.stores[0].pid, os.WEXITED | os.WNOWAIT)
     path = max(tmp_path.rglob("*.sst"), key=lambda path: path.stat().st_size)
     away = path.rename(tmp_path / "away")
+    if lost == "header":
+        path.write_bytes(b"\0" + away.read_bytes()[1:])
     with running(tmp_path, settings(key=key, period="1s")):
         wait_for("an attempt to remove keys", lambda: "unused data key" in log.read_text())
-        assert "missing or truncated" in log.read_text() and "removed an unused" not in log.read_text()
+        assert "missing or damaged" in log.read_text() and "removed an unused" not in log.read_text()
     away.rename(path)
     with running(tmp_path, settings(key=key)) as cluster:
         secrets.assert_whole(cluster)
