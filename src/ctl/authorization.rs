@@ -164,6 +164,8 @@ pub(super) async fn run(
         AuthCommand::User(UserCommand::Unassign { user, roles }) => Change::UnassignRoles { user, roles },
         AuthCommand::User(UserCommand::Remove { user }) => Change::RemoveUser { user },
         AuthCommand::Role(RoleCommand::Grant { role, access, keys }) => {
+            // PD takes the empty name for DEFAULT.
+            anyhow::ensure!(keyspace.as_deref() != Some(""), "--keyspace is empty; name a keyspace, such as DEFAULT");
             let access = if access == "read" { Access::Read } else { Access::ReadWrite };
             let prefix = keys.prefix(keyspace.as_ref(), console)?;
             if keyspace.is_none() && !prefix.is_empty() {

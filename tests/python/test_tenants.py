@@ -1,25 +1,26 @@
 """With authorization: a tenant's commands, the checks of grants, and the actions in the audit log."""
 
 import json
+import re
 from contextlib import ExitStack
 
 import grpc
 import pytest
 from client.ctl import Ctl
 from client.patience import wait_for
-from client.protos import PdStub, pdpb
+from client.protos import PdStub, TikvStub, kv, pdpb
 from client.servers import Server, start_node
-from test_certificates import authorization, flags, succeeds, tls_settings
+from test_certificates import authorization, connect, flags, succeeds, tls_settings
 
 
 class Site:
     """A PD and a node with API V2. The user `shop` may write the keyspace of its name."""
 
-    def __init__(self, stack, root):
+    def __init__(self, stack, root, mode="enforce"):
         self.root, self.certs = root, root / "certs"
         succeeds("cert", "init", "--dir", self.certs)
         succeeds("cert", "issue", "shop", "--dir", self.certs)
-        config = tls_settings(self.certs, "node") + authorization()
+        config = tls_settings(self.certs, "node") + authorization().replace("enforce", mode)
         (root / "pd.toml").write_text(config)
         words = "pd", "--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}", f"--config={root / 'pd.toml'}"
         about = Server(stack, root / "pd.log", *words).ready()
@@ -27,15 +28,17 @@ class Site:
         self.admin = Ctl(self.address, *flags(self.certs, "admin"))
         self.shop = Ctl(self.address, *flags(self.certs, "shop"), "--keyspace=shop")
         config += "storage = { api-version = 2, enable-ttl = true, reserve-space = 0 }\n"
-        start_node(stack, root, root / "node", self.address, config).ready()
+        self.node = start_node(stack, root, root / "node", self.address, config).ready()["address"]
         self.admin("keyspace", "create", "shop")
         self.admin("auth", "role", "grant", "own", "readwrite", "--keyspace=shop")
         version = self.admin.json("auth", "user", "add", "shop", "own")["version"]
         wait_for("the policy", lambda: f"policy version={version}" in (root / "node.log").read_text())
-        ca, certificate, key = (path.read_bytes() for path in flags(self.certs, "admin")[1::2])
+        self.pd = PdStub(stack.enter_context(self.channel("admin", self.address)))
+
+    def channel(self, user, address):
+        ca, certificate, key = (path.read_bytes() for path in flags(self.certs, user)[1::2])
         credentials = grpc.ssl_channel_credentials(ca, key, certificate)
-        channel = grpc.secure_channel(self.address, credentials, [("grpc.enable_http_proxy", 0)])
-        self.pd = PdStub(stack.enter_context(channel))
+        return grpc.secure_channel(address, credentials, [("grpc.enable_http_proxy", 0)])
 
     def now(self):
         stamp = next(self.pd.Tso(iter([pdpb.TsoRequest(header=self.header, count=1)]), timeout=60)).timestamp
@@ -71,9 +74,26 @@ def test_a_tenant_watches_without_a_denial_until_gc_passes_it(site):
     assert "does not hold GC" not in site.admin.run("watch", f"--from={before}", f"--until={before}").stderr
 
 
+def test_checks_that_only_log_fetch_no_timestamps(tmp_path):
+    with ExitStack() as stack:
+        site = Site(stack, tmp_path, "log")
+        node = TikvStub(stack.enter_context(site.channel("shop", site.node)))
+
+        def requests():
+            with connect(site.certs, site.address) as pd:
+                pd.request("GET", "/metrics")
+                return int(re.search(rb"\npd_tso_requests_total (\d+)", pd.getresponse().read())[1])
+
+        before = requests()
+        for _ in range(200):
+            node.KvGet(kv.GetRequest(context={"api_version": kv.V2}, key=b"x\0\0\1k", version=site.now()), timeout=60)
+        assert 200 <= requests() - before < 300
+
+
 def test_a_misleading_grant_is_refused_or_explained(site):
     grant = "auth", "role", "grant", "other", "read"
     assert "--prefix is empty" in site.admin.error(*grant, "--keyspace=shop", "--prefix=")
+    assert "--keyspace is empty" in site.admin.error(*grant, "--keyspace=")
     assert "many keyspaces" in site.admin.error(*grant, "--prefix=r")
     assert "other" not in site.admin("auth")
     for prefix, covered in ("orders/", "no keys"), ("t1", "TiDB"), ("x\\x00\\x00\\x07a", "the ID 7"):

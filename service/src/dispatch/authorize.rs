@@ -68,7 +68,9 @@ impl Call<'_> {
     }
 
     fn is_confirmed(&self, admission: Admission) -> bool {
-        TimeStamp(admission.timestamp) <= self.service.concurrency.clock.newest()
+        let (clock, ts) = (&self.service.concurrency.clock, TimeStamp(admission.timestamp));
+        // A check that only logs must not make ordinary requests depend on PD.
+        ts <= clock.newest() || (!self.caller.is_enforced() && clock.seems_reached(ts))
     }
 
     /// Returns whether PD has reached `ts`. After an error, the client should retry.
@@ -79,7 +81,7 @@ impl Call<'_> {
             Ok(false) if matches!(self.tag, tag::COMMIT | tag::RESOLVE_LOCK) && clock.is_plausible(ts) => {
                 Err("PD has yet to reach the commit timestamp".into())
             }
-            Err(reason) => {
+            Err(reason) if self.caller.is_enforced() => {
                 clock.report_unconfirmed(host, parse_header(self.body).await.unwrap_or_default().region, ts);
                 Err(reason)
             }

@@ -73,6 +73,11 @@ impl PdClock {
         self.is_within(ts, DRIFT_MS_MAX)
     }
 
+    /// Returns whether PD has reached `ts`, by the estimate of its clock.
+    pub(crate) fn seems_reached(&self, ts: TimeStamp) -> bool {
+        self.is_within(ts, ESTIMATE_LAG_MS_MAX)
+    }
+
     fn is_within(&self, ts: TimeStamp, drift_ms: u64) -> bool {
         self.newest.get().is_some_and(|(newest, at)| {
             let excess = ts.millis().saturating_sub(newest.millis() + drift_ms);
@@ -146,7 +151,7 @@ impl PdClock {
         match self.confirm(host, ts, SHORT_PD_TIMEOUT).await {
             Ok(newest) if ts <= newest => Ok(()),
             Ok(_) => Err(RegionError::InvalidMaxTs(ts.0)),
-            Err(_) if self.is_within(ts, ESTIMATE_LAG_MS_MAX) => Ok(()),
+            Err(_) if self.seems_reached(ts) => Ok(()),
             Err(reason) => Err(busy(reason)),
         }
     }
