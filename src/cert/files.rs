@@ -78,7 +78,10 @@ impl Directory {
 
     /// Writes a file atomically, because a running process may reload it.
     fn write(&self, path: PathBuf, text: &str, mode: u32) -> Result<PathBuf> {
-        let temporary = self.0.join(format!(".{}.tmp", hex::encode(external_storage::random_iv()?)));
+        // A service may read the target of a symbolic link.
+        let target = path.canonicalize().unwrap_or_else(|_| path.clone());
+        let dir = target.parent().unwrap_or(&self.0);
+        let temporary = dir.join(format!(".{}.tmp", hex::encode(external_storage::random_iv()?)));
         let write = |path: &Path| {
             fs::create_dir_all(&self.0)?;
             let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
@@ -92,9 +95,9 @@ impl Directory {
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
             fs::rename(&temporary, path)?;
-            File::open(&self.0)?.sync_all()
+            File::open(dir)?.sync_all()
         };
-        let written = write(&path).inspect_err(|_| drop(fs::remove_file(&temporary)));
+        let written = write(&target).inspect_err(|_| drop(fs::remove_file(&temporary)));
         written.with_context(|| format!("failed to write {}", path.display()))?;
         Ok(path)
     }

@@ -355,6 +355,7 @@ def test_a_server_names_the_real_fault_of_its_files(certs, tmp_path):
         ("node.pem", variant(certs, teletex), False, "TeletexString"),
         ("node.pem", variant(certs, serial=2**250), False, "serial number"),
         ("node-key.pem", bare.replace("CERTIFICATE", "PRIVATE KEY").encode(), False, "public part"),
+        *((name, good[name][:100], False, "is truncated") for name in ["node.pem", "node-key.pem"]),
         *(("node-key.pem", data, False, "has a passphrase") for data in locked),
     ]:
         (certs / name).write_bytes(data)
@@ -362,6 +363,14 @@ def test_a_server_names_the_real_fault_of_its_files(certs, tmp_path):
         assert cause in result.stderr and (result.returncode == 0) == starts, (cause, result.stderr)
         (certs / name).write_bytes(good[name])
     assert basalt("pd", "--config-check", "--config", tmp_path / "check.toml").stderr == ""
+
+
+def test_a_renewal_follows_a_symbolic_link(certs, tmp_path):
+    target = (certs / "admin.pem").rename(tmp_path / "deployed.pem")
+    (certs / "admin.pem").symlink_to(target)
+    old = target.read_bytes()
+    succeeds("cert", "renew", "admin", "--dir", certs)
+    assert (certs / "admin.pem").is_symlink() and target.read_bytes() != old
 
 
 def test_a_replaced_file_keeps_its_group_and_mode(certs):

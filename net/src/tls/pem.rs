@@ -3,12 +3,13 @@
 //! rustls finds a section only at the start of a line, and silently skips all other text.
 
 use super::config::TlsError;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::Path;
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
+const TRUNCATED: &str = "the file is truncated: a section has no END line";
 
 /// The text of a PEM file.
 pub(super) struct PemFile<'a> {
@@ -41,6 +42,7 @@ impl<'a> PemFile<'a> {
             Ok(found) if found.is_empty() => {
                 Err(self.skipped().unwrap_or_else(|| TlsError::invalid(self.path, "no certificate found")))
             }
+            Err(pem::Error::MissingSectionEnd { .. }) => Err(TlsError::invalid(self.path, TRUNCATED)),
             found => found.map_err(|error| TlsError::invalid(self.path, error)),
         }
     }
@@ -62,6 +64,8 @@ impl<'a> PemFile<'a> {
         PrivateKeyDer::from_pem_slice(self.text.as_bytes()).map_err(|error| {
             if self.text.contains("ENCRYPTED") {
                 TlsError::invalid(self.path, "the key has a passphrase; remove it with `openssl pkey -in OLD -out NEW`")
+            } else if matches!(error, pem::Error::MissingSectionEnd { .. }) {
+                TlsError::invalid(self.path, TRUNCATED)
             } else {
                 TlsError::invalid(self.path, format!("no private key found: {error}"))
             }
