@@ -225,12 +225,13 @@ fn a_stream_dropped_during_a_send_delivers_the_accepted_bytes() {
 #[test]
 fn a_dropped_stream_resets_a_peer_that_never_reads() {
     on_rings(async |ring| {
-        let (stream, mut peer) = pair();
+        let (stream, peer) = pair();
         fill(&stream).await;
         drop(stream);
+        // A blocking read could stop the ring between two operations of the stream, which would then never close.
+        let is_reset = |error: io::Error| error.kind() == io::ErrorKind::ConnectionReset;
+        until(|| peer.take_error().expect("an open socket").is_some_and(is_reset)).await;
         until_sockets_are_released(&ring).await;
-        let error = peer.read_to_end(&mut Vec::new()).expect_err("the stream is truncated");
-        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     });
 }
 
