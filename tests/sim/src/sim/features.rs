@@ -94,7 +94,7 @@ features! {
     Throttling 30,
     /// A node is down or isolated during other faults.
     Outages 40,
-    /// At the end, a fault lasts until the health verdict shows it.
+    /// At the end, each fault is repeated on the idle cluster. Then a fault lasts until the health verdict shows it.
     HealthFault 15,
     /// At the end, all nodes but one are lost.
     LostQuorum 10,

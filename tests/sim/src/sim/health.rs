@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pd::health::Finding;
 
-use super::Cluster;
+use super::{Cluster, Fault};
 
 /// PD calls a store silent after 20 s, and a store reports a cut link after 25 s. A new PD leader starts over.
 const DETECTION_LIMIT: Duration = Duration::from_secs(90);
@@ -38,6 +38,19 @@ impl Cluster {
         self.start_hibernating();
         self.assert_healthy_verdict();
         self.assert_verdict_shows(fault);
+    }
+
+    /// Injects `fault` into a hibernating cluster.
+    ///
+    /// # Panics
+    /// If the cluster does not become healthy and quiet again, or is called healthy and takes no write.
+    pub fn judge_after(mut self, fault: Fault) {
+        let (client, index) = (self.start_hibernating(), self.draw_node());
+        self.inject(fault, index);
+        self.heal();
+        self.wait_until_quiet(RECOVERY_LIMIT);
+        self.assert_healthy_verdict();
+        self.must_put(&client, "healthy", Duration::from_secs(5));
     }
 
     /// After a fault has ended, no store may count as unreachable for long.

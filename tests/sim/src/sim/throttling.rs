@@ -29,6 +29,8 @@ impl Cluster {
 
     /// Waits for a period with few messages and no snapshot. It is longer than the pause between two campaigns.
     pub(super) fn wait_until_quiet(&self, limit: Duration) {
+        // A node that is starting has no metrics.
+        self.run_until_ok(limit, |_| Ok(()));
         let config = &self.nodes[0].config.shard;
         let (period, deadline) = (12 * config.raft.election_ticks * config.tick, self.sim.now() + limit);
         let counts = || ["raft_sent_total", "snapshots_sent_total"].map(|name| self.shard_metric(name));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::progress::LIMIT;
-use crate::sim::{Cluster, Feature};
+use crate::sim::{Cluster, Fault, Feature};
 
 impl Cluster {
     /// Returns whether the run bounds its idle messages. Some features wake regions for as long as they are on.
@@ -12,6 +12,18 @@ impl Cluster {
         let is_restless =
             [Comparison, LogBackup, MessageFaults, NodeGc, Rules].into_iter().any(|own| self.plan.has(own));
         self.plan.has(Hibernation) && !is_restless
+    }
+
+    /// Injects a fault again, now that no request helps the cluster to notice its end.
+    pub(super) fn repeat_while_idle(&mut self, fault: Fault) {
+        let index = self.draw_node();
+        tracing::info!(time = ?self.sim.now(), ?fault, index, "an idle round starts");
+        self.inject(fault, index);
+        self.heal();
+        self.assert_healthy_verdict();
+        if self.checks_idle_cost() {
+            self.wait_until_quiet(LIMIT);
+        }
     }
 
     pub(super) fn run_lasting_faults(&mut self) {

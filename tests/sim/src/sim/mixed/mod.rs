@@ -183,6 +183,7 @@ impl Cluster {
         self.run_lasting_faults();
         self.assert_healthy_verdict();
         if self.plan.has(Feature::HealthFault) {
+            rounds.iter().flatten().for_each(|fault| self.repeat_while_idle(*fault));
             let fault = *self.prng.pick(&super::health::LastingFault::ALL).expect("the list is not empty");
             self.assert_verdict_shows(fault);
         }
