@@ -37,6 +37,8 @@ export function plotIn(id, options) {
   const padding = [null, TIME_LABEL_WIDTH / 2, null, null];
   const plot = new uPlot({ width: parent.clientWidth, padding, ...options }, [[]], parent);
   new ResizeObserver(() => plot.setSize({ width: parent.clientWidth, height: options.height })).observe(parent);
+  // uPlot caches its position, which changes under the pointer when a finding comes or goes.
+  parent.addEventListener("mousemove", () => plot.syncRect(), { capture: true });
   return plot;
 }
 

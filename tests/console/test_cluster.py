@@ -27,8 +27,10 @@ def leader_member(about: dict) -> dict:
 def hover_heat_map(page, height: float) -> None:
     """Points at the newest column, at a fraction of the height."""
     area = page.locator("#heat-map .u-over")
+    area.scroll_into_view_if_needed()
     box = area.bounding_box()
-    area.hover(position={"x": box["width"] - 2, "y": box["height"] * height})
+    # Mouse events truncate to whole pixels, and a row may be less than two pixels high.
+    page.mouse.move(box["x"] + box["width"] - 2, round(box["y"] + box["height"] * height))
 
 
 def test_a_cluster_under_load_and_then_an_outage(start, console):
@@ -162,6 +164,8 @@ def test_100000_regions_fit_in_a_small_page(start, console):
             return "load 5K · user073982 to user075024 (1,042 regions)" in detail
 
         wait_for("the hot row", shows_the_hot_row)
+        page.evaluate("document.body.style.paddingTop = '10px'")
+        wait_for("the same row after the map has moved", shows_the_hot_row)
         assert page.locator("*").count() < 500
         for name in ["state", "heat-map"]:
             assert len(page.request.get(f"http://{about['pd']}/console/data/{name}").body()) < 100_000
