@@ -38,7 +38,7 @@ def set_ratio(store, ratio):
 
 def raise_safe_point(cluster, ts):
     cluster.pd.UpdateGCSafePoint(pdpb.UpdateGCSafePointRequest(header=cluster.header, safe_point=ts))
-    wait_for("the safe point", lambda: all(node.metric(CLEARED_POINT) == ts for node in cluster.stores))
+    wait_for("the safe point", lambda: all(node.metric(CLEARED_POINT, min) == ts for node in cluster.stores))
 
 
 def test_apply_selects_and_rewrites_versions(cluster, own_region, key, tmp_path):

@@ -15,7 +15,7 @@ from client.codec import encoded
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import EtcdStub, ImportStub, backup, encryptionpb, etcd, kv, pdpb, sst
-from client.replicas import settle
+from client.replicas import settle, wait_for_migrations
 
 CONFIG = """
 security.redact-info-log = {}
@@ -75,6 +75,7 @@ def use_keys(cluster, key, value):
     write(cluster, {key + b"1": value, key + b"2": value * 100})
     raw_write(cluster, {key + b"raw": value})
     cluster.split(key, key, key + b"5")
+    wait_for_migrations(cluster)
     client, ts = cluster.client(key), cluster.timestamps(4)
     assert ask(cluster, key, get(key + b"1", ts)).value == value
     assert ask(cluster, key, prewrite(1, put(key + b"1", value))).errors[0].conflict.key == key + b"1"
@@ -90,6 +91,7 @@ def use_keys(cluster, key, value):
     split = {"name": "split-region", "region_id": client.context.region_id, "policy": "usekey"}
     cluster.http("operators", {**split, "keys": [encoded(key + b"2").hex()]})
     wait_for("the split", lambda: cluster.place(key + b"2").region.start_key == encoded(key + b"2"))
+    wait_for_migrations(cluster)
 
 
 def use_credentials(cluster, key, s3, cipher_key, password):

@@ -217,7 +217,7 @@ def test_the_nodes_collect_beside_a_bad_lock_and_a_tidb_in_a_keyspace(start):
         write(cluster, BANK + b"k")
         lock(cluster, running := cluster.timestamps(1), BANK + b"sql", BANK + b"sql")
         etcd_put(cluster, oldest, running)
-        wait_for("GC", lambda: cluster.stores[0].metric("basalt_shard_gc_safe_point") == running, 30)
+        wait_for("GC", lambda: cluster.stores[0].metric("basalt_shard_gc_safe_point", min) == running, 30)
         wait_for_gc(cluster, BANK + b"k")
         finish(cluster, running, BANK + b"sql")
         assert (versions(cluster, SHOP + b"secret"), lock_of(cluster.client(SHOP), SHOP + b"z")) == (3, None)

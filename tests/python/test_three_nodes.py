@@ -232,6 +232,7 @@ def test_a_leader_tells_all_that_came_of_a_split_with_all_peers(cluster, place, 
     assert all(region in current for region in regions)
     for region in regions:
         assert len({peer.store_id for peer in region.peers}) == len({peer.id for peer in region.peers}) == 3
+    replicas.wait_for_migrations(cluster)
 
 
 def test_after_a_transfer_the_old_leader_names_the_new_one(cluster, place, client, key):
@@ -319,6 +320,7 @@ def find_circle(client, key):
 def test_circles_are_found_though_they_are_looked_for_elsewhere_now(cluster, key):
     # That is where the first region is led. Its leader changes from one store to another, neither of which has the waits.
     cluster.split(key, key, key + b"\xff")
+    replicas.wait_for_migrations(cluster)
     place, first = led(cluster, key), led(cluster, b"")
     for _ in range(2):
         others = [peer for peer in followers(first) if peer.store_id != place.leader.store_id]

@@ -2,7 +2,7 @@
 
 import json
 import urllib.request
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Optional
 
 import grpc
@@ -34,11 +34,11 @@ class Store:
         """Calls the method that takes this kind of request."""
         return self.begin(request, **options).result()
 
-    def metric(self, name: str) -> int:
-        """The sum of a metric of its status page over all labels."""
+    def metric(self, name: str, combine: Callable[[Iterable[int]], int] = sum) -> int:
+        """A metric of its status page, combined over all labels."""
         with urllib.request.urlopen(f"{self.status}/metrics", timeout=CALL_SECONDS) as answer:
             lines = answer.read().decode().splitlines()
-        return sum(int(line.rpartition(" ")[2]) for line in lines if line.startswith((name + "{", name + " ")))
+        return combine(int(line.rpartition(" ")[2]) for line in lines if line.startswith((name + "{", name + " ")))
 
     def begin(self, request: Message, timeout: float = CALL_SECONDS, **options) -> grpc.Future:
         """As `ask`, without waiting for the answer."""

@@ -1,12 +1,13 @@
 """Clusters of three nodes whose replicas stay where they are."""
 
+import time
 from typing import Callable
 
 import grpc
 
 from .cluster import Client, Cluster, Store
 from .patience import wait_for
-from .process import stopped
+from .process import CORES, stopped
 from .protos import kv
 
 CONFIG = """
@@ -32,6 +33,22 @@ def settle(cluster: Cluster) -> None:
     limits = {f"{kind}-schedule-limit": 0 for kind in ("leader", "region", "merge", "hot-region")}
     cluster.http("config", {"low-space-ratio": 0.999, **limits})
     wait_for("three replicas", lambda: is_replicated() and not cluster.http("operators"))
+
+
+def wait_for_migrations(cluster: Cluster) -> None:
+    """With several cores, the parts of a split migrate, which moves their leaders."""
+
+    def state() -> "list[object]":
+        moves = [store.metric("basalt_shard_moves_in_total") for store in cluster.stores]
+        return [moves, [region["leader"] for region in cluster.http("regions")["regions"]]]
+
+    def is_steady() -> bool:
+        before = state()
+        time.sleep(5)  # More than two rounds of a node's balancer.
+        return state() == before
+
+    if CORES > 1:
+        wait_for("the migrations to end", is_steady)
 
 
 def followers(cluster: Cluster, leader: Client) -> "list[Store]":
