@@ -32,7 +32,9 @@ pub enum RebuildError {
     Merged,
     #[error("the difference is recorded for region {0}, which has split; rebuild that region instead")]
     Split(u64),
-    #[error("the replica on store {0} is down, unreadable or too far behind, so its data cannot replace the others'")]
+    #[error(
+        "the replica on store {0} is down, unreadable or too far behind, so its data cannot replace the others'; try again when it has caught up, or else rebuild it from another with --from-store"
+    )]
     NoSource(u64),
     #[error(
         "the replica is down or has not caught up yet; the choice is recorded, so the cluster may now replace it; run the command again if `basalt ctl health` keeps listing the region"
@@ -127,7 +129,9 @@ impl Choice {
         let mut chosen = record.clone();
         chosen.choose(&good.hash, self.store, compared);
         let is_reversal = record.good().is_some_and(|before| before.hash != good.hash);
-        let has_source = chosen.trusted_stores().iter().any(|store| !is_reversal || compared.contains(store));
+        // If only the odd replica is up to date, it may have the only copy of later writes.
+        let needs_proof = is_reversal || compared.contains(&self.store);
+        let has_source = chosen.trusted_stores().iter().any(|store| !needs_proof || compared.contains(store));
         if has_source { Ok(Some(chosen)) } else { Err(RebuildError::NoSource(good.store)) }
     }
 }
@@ -234,6 +238,18 @@ impl Comparer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_only_replica_that_is_up_to_date_is_not_discarded() {
+        let peers = (1..=3).map(|id| metapb::Peer { id, store_id: id, ..Default::default() }).collect();
+        let whole = metapb::Region { peers, ..Default::default() };
+        let replicas =
+            (1..).zip(["b", "a", "a"]).map(|(store, hash)| ReplicaHash { store, hash: hash.into(), keys: 1 });
+        let record = Difference::among(&whole, replicas.collect()).expect("a difference");
+        let choice = Choice { whole, store: 1, from: Some(2), found: None };
+        assert!(matches!(choice.apply(&record, &choice.whole, &[1]), Err(RebuildError::NoSource(2))));
+        assert!(matches!(choice.apply(&record, &choice.whole, &[1, 3]), Ok(Some(_))));
+    }
 
     #[test]
     fn only_a_clear_majority_or_the_administrator_names_the_good_data() {

@@ -83,8 +83,8 @@ pub(super) async fn import(
     let (copies, corrupts) = (if prng.one_in(5) { 2 } else { 1 }, prng.one_in(4));
     let delay = Duration::from_micros(200 << prng.below(8));
     let corrupt = async {
-        // Other corruption could hit the only replicas that have the files.
-        if corrupts && !history.plan.has(Feature::SstCorruption) {
+        // Other corruption could hit the only replicas that have the files, and an odd replica sends no snapshot.
+        if corrupts && !history.plan.has(Feature::OddReplica) && !history.plan.has(Feature::SstCorruption) {
             executor::sleep(delay).await;
             history.disks.corrupt_import_files();
         }
