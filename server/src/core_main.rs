@@ -110,6 +110,9 @@ async fn run_shards(
     }
     // Core 0 may have exited already.
     let _ = node.to_coordinator.send(FromCore::LeadersEvicted(core)).await;
+    if node.failure().is_none() {
+        shutdown::wait_for_other_evictions(&host, &mut commands).await;
+    }
     shutdown::drain(node, core, &dispatcher, &mut commands).await;
     ticker.cancel();
     counter.cancel();

@@ -48,6 +48,16 @@ pub(crate) async fn evict_leaders(host: &CoreHost) {
     }
 }
 
+/// Keeps this core's connections open, because they carry the Raft messages of all cores. Evicts leaders that arrive.
+pub(crate) async fn wait_for_other_evictions(host: &CoreHost, commands: &mut MailboxReceiver<ToCore>) {
+    let deadline = executor::now() + EVICT_LIMIT + DRAIN_GRACE;
+    while executor::timeout(POLL_INTERVAL, commands.recv()).await.is_err() && executor::now() < deadline {
+        for shard in host.shards() {
+            shard::raft::evict_leaders(&shard, LEADERS_PER_ROUND);
+        }
+    }
+}
+
 /// Finishes the RPCs on this core's connections, then waits for the other cores, whose RPCs may need its shards.
 pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, commands: &mut MailboxReceiver<ToCore>) {
     dispatcher.health.stop();
@@ -57,7 +67,8 @@ pub(crate) async fn drain(node: &Node, core: CoreId, dispatcher: &Dispatcher, co
     }
     // If core 0 has exited, no `Close` command will arrive.
     if node.to_coordinator.send(FromCore::Drained(core)).await.is_ok() {
-        let _ = executor::timeout(DRAIN_LIMIT + 2 * DRAIN_GRACE, commands.recv()).await;
+        let close = async { while matches!(commands.recv().await, Some(ToCore::Drain)) {} };
+        let _ = executor::timeout(DRAIN_LIMIT + 2 * DRAIN_GRACE, close).await;
     }
 }
 

@@ -83,6 +83,7 @@ pub struct NodeReady {
 pub(crate) enum ToCore {
     Open { shared: Arc<NodeShared>, logs: Vec<LogConfig>, ident: NodeIdent },
     Serve { erase: Vec<(ShardId, RegionId)>, routes: Vec<(RegionId, Option<ShardId>)> },
+    Drain,
     Close,
 }
 

@@ -46,6 +46,10 @@ pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_
     if let Err(error) = serve(&node, coordinator, &mut from_cores, &mut drained).await {
         node.fail(error.to_string());
     }
+    for sender in &node.to_cores {
+        // The core may have exited already.
+        let _ = sender.send(ToCore::Drain).await;
+    }
     let drained = wait_all_drained(&mut from_cores, &mut drained, node.to_cores.len());
     // A core that takes longer is cut off when the other cores close.
     let _ = executor::timeout(DRAIN_LIMIT + DRAIN_GRACE, drained).await;

@@ -22,15 +22,17 @@ fn key(number: usize) -> Bytes {
     format!("key-{number:05}").into()
 }
 
-/// What clients do while a core hangs.
+/// What happens while a core hangs.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
     /// Nothing.
     Idle,
-    /// They wake the followers just before beacons report the hang.
+    /// Clients wake the followers just before beacons report the hang.
     LateRequests,
-    /// They write throughout.
+    /// Clients write throughout.
     Writes,
+    /// The node is told to stop, and the hang ends after half of an election timeout.
+    Shutdown,
 }
 
 impl Cluster {
@@ -182,12 +184,17 @@ impl Cluster {
         let starts = Vec::from_iter(peers.into_iter().map(|peer| peer.region.start_key));
         starts.iter().for_each(|start| self.ensure_leader_on(start, 0));
         self.run_for(SETTLE);
-        if activity == Activity::Writes {
+        if matches!(activity, Activity::Writes | Activity::Shutdown) {
             self.keep_writing(&keys, Duration::from_millis(50), Duration::from_millis(200));
         }
         let (leaders, hung) = (Vec::from_iter(starts.iter().filter_map(|start| self.leader_of(start))), self.sim.now());
         assert!(leaders.iter().any(|leader| leader.node == 0), "seed {}", self.seed);
-        self.sim.hang_core(self.nodes[0].sim, core, RECOVERY_LIMIT);
+        let hang = if activity == Activity::Shutdown { self.election_timeout() / 2 } else { RECOVERY_LIMIT };
+        self.sim.hang_core(self.nodes[0].sim, core, hang);
+        if activity == Activity::Shutdown {
+            self.sim.stop(self.nodes[0].sim);
+            self.sim.run_until(RECOVERY_LIMIT, || !self.sim.running(self.nodes[0].sim));
+        }
         if activity == Activity::LateRequests {
             self.run_for(self.election_timeout() * 4 / 5);
             let followers =

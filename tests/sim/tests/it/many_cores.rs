@@ -55,3 +55,8 @@ fn requests_to_the_followers_of_a_hung_core_do_not_delay_the_failover() {
 fn the_busy_regions_of_a_hung_core_fail_over_within_a_second() {
     assert_failover(0..8, Activity::Writes);
 }
+
+#[test]
+fn a_core_that_is_late_for_a_shutdown_still_transfers_its_leaders() {
+    assert_failover(0..4, Activity::Shutdown);
+}
