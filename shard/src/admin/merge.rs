@@ -102,6 +102,15 @@ pub(crate) async fn prepare_merge(
     if !shard.ctx.config.merges || target.id == region.0 {
         return Err(RegionError::StaleCommand);
     }
+    // PD repeats the operator until the follower counts as down, and each attempt would wake the region.
+    let links = shard.ctx.links();
+    let is_lost =
+        |peer: &metapb::Peer| links.has_sent_beacon(peer.store_id.into()) && !links.is_reachable(peer.store_id.into());
+    let lacks_follower =
+        |peer: &PeerState| peer.meta.region.peers.iter().any(is_lost) && !followers_have(shard, peer, 0);
+    if shard.peers.borrow().get(&region).is_some_and(lacks_follower) {
+        return Err(follower_lagging());
+    }
     wait_for_followers(shard, region, epoch, &target).await?;
     freeze(shard, region, epoch, &target).await
 }

@@ -14,6 +14,7 @@ use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::hibernation_scenarios::SETTLE;
 use super::invariants::{self, NodeView};
 use super::mixed::rebuilds::rebuild_some;
+use super::operators;
 use super::pd_group::PD_ENDPOINTS;
 use crate::client::{CallResult, Client};
 
@@ -133,6 +134,21 @@ impl Cluster {
         assert!(sent <= 10, "seed {}: the candidate does not back off, and sends {sent} messages", self.seed);
         self.kill(leader.node);
         assert!(self.wait_for_new_leader(&leader, super::liveness_scenarios::OUTAGE_MAX), "seed {}", self.seed);
+    }
+
+    /// PD requests the merge of a hibernating region whose leader is cut from a follower. Returns the wake-ups.
+    pub fn merge_across_cut_link(mut self) -> u64 {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.merges = true);
+        self.start_hibernating();
+        self.split_at(b"m", RECOVERY_LIMIT);
+        self.run_for(4 * SETTLE);
+        let leader = self.leader_node(b"").unwrap_or_default();
+        self.sim.partition(self.nodes[leader].sim, self.nodes[(leader + 1) % self.nodes.len()].sim);
+        self.run_for(4 * SETTLE);
+        let before = self.shard_metric("wakeups_total");
+        let merge = operators::merge(self.region_of(b"").id, self.region_of(b"z").id);
+        self.submit_until(SETTLE, &merge, |pause| self.sim.run_until(pause, || false));
+        self.shard_metric("wakeups_total") - before
     }
 
     /// No file operation of the node ends for 30 s. Returns PD's list of stores at the end of that time.

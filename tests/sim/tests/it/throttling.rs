@@ -65,3 +65,8 @@ fn a_drain_that_cannot_read_a_region_backs_off_and_names_the_cause() {
     // The attempts start after 0, 15, 45 and 105 s.
     assert!(failures.contains("\"failed_copies\": 4") && failures.to_lowercase().contains("corrupt"), "{failures}");
 }
+
+#[test]
+fn a_merge_that_a_cut_link_prevents_wakes_no_peer() {
+    assert_eq!(cluster(0, 3, None).merge_across_cut_link(), 0);
+}
