@@ -30,7 +30,11 @@ pub struct ClusterOptions {
     pub external_pd: Option<String>,
 }
 
-fn default_cores() -> usize {
+/// Returns the cores of a node whose test names no number.
+///
+/// # Panics
+/// If `BASALT_TEST_CORES` is no number.
+pub fn default_cores() -> usize {
     std::env::var("BASALT_TEST_CORES").map_or(1, |cores| cores.parse().expect("BASALT_TEST_CORES is a number"))
 }
 

@@ -229,7 +229,8 @@ fn replicas_are_consistent_during_gc() {
         for number in [0, 1] {
             wait_until_collected(&cluster, number, garbage);
         }
-        assert_eq!(cluster.metric(2, "basalt_shard_gc_safe_point"), initial.version(), "node 2 must not poll again");
+        let of_all_shards = initial.version() * basalt_wire::cluster::default_cores() as u64;
+        assert_eq!(cluster.metric(2, "basalt_shard_gc_safe_point"), of_all_shards, "node 2 must not poll again");
         tokio::task::block_in_place(|| cluster.check_consistency());
         check_reads(&client, &history, &now).await;
         assert_eq!(cluster.metric(2, "basalt_shard_gc_deleted_total"), 0);

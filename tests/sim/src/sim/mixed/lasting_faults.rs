@@ -20,6 +20,8 @@ impl Cluster {
         tracing::info!(time = ?self.sim.now(), ?fault, index, "an idle round starts");
         self.inject(fault, index);
         self.heal();
+        // PD takes a node that is still starting for healthy until its heartbeat is overdue.
+        self.run_until_ok(LIMIT, |_| Ok(()));
         self.assert_healthy_verdict();
         if self.checks_idle_cost() {
             self.wait_until_quiet(LIMIT);

@@ -59,8 +59,15 @@ impl Clients {
     pub(crate) async fn route(&self, key: &[u8]) -> Route {
         let header = Some(pdpb::RequestHeader { cluster_id: self.cluster_id, ..Default::default() });
         let request = pdpb::GetRegionRequest { header, region_key: bytes(key), ..Default::default() };
-        let response: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
-        Route { region: response.region.expect("a region for every key"), leader: response.leader.expect("a leader") }
+        // A node is ready before its first region heartbeat.
+        for _ in 0..600 {
+            let response: pdpb::GetRegionResponse = self.pd.pd("GetRegion", &request).await;
+            if let (Some(region), Some(leader)) = (response.region, response.leader) {
+                return Route { region, leader };
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+        panic!("PD knows no leader for {key:?}")
     }
 
     /// Returns a timestamp from PD.
