@@ -12,6 +12,7 @@
 //! for more than have really passed since its leader's last message. It therefore keeps its promise to the lease.
 
 use std::cell::Cell;
+use std::num::NonZeroU64;
 
 use base::{Instant, PeerId, StoreId};
 use raftstore::Input as RaftInput;
@@ -107,7 +108,7 @@ pub(crate) struct Hibernation {
     /// A request has queued an input that wakes the peer.
     pub(crate) is_wake_requested: Cell<bool>,
     /// An applied index at which the region had no prewrite locks.
-    pub(crate) lock_free_index: Option<u64>,
+    pub(crate) lock_free_index: Option<NonZeroU64>,
     /// When the peer last adopted a resolved timestamp. That shows that it has a leader and all of its entries.
     pub(crate) resolved_at: Instant,
 }

@@ -43,7 +43,9 @@ pub async fn leaders(shard: &Shard) -> Leaders {
         if peer.is_leader() && peer.hibernation.is_awake() {
             leaders.awake.push(region);
         } else if peer.is_leader() {
-            leaders.hibernating.push((region, peer.hibernation.lock_free_index == Some(peer.meta.applied_index)));
+            leaders
+                .hibernating
+                .push((region, peer.hibernation.lock_free_index.map(u64::from) == Some(peer.meta.applied_index)));
         }
     };
     shard.peers.visit_all(visit).await;
@@ -65,7 +67,7 @@ pub fn is_awake(shard: &Shard, region: RegionId) -> bool {
 /// Records that `region` had no prewrite locks at `applied_index`.
 pub fn set_lock_free(shard: &Shard, region: RegionId, applied_index: u64) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
-        peer.hibernation.lock_free_index = Some(applied_index);
+        peer.hibernation.lock_free_index = std::num::NonZeroU64::new(applied_index);
     }
 }
 
@@ -76,7 +78,10 @@ pub fn hibernating_leader(shard: &Shard, region: RegionId, fresh: TimeStamp) -> 
     let peer = peers.get(&region)?;
     let applied_index = peer.raft.last_index();
     let is_serving = peer.phase == Phase::Serving && peer.can_serve() && !peer.meta.region.is_in_flashback;
-    if peer.hibernation.is_awake() || !is_serving || peer.hibernation.lock_free_index != Some(applied_index) {
+    if peer.hibernation.is_awake()
+        || !is_serving
+        || peer.hibernation.lock_free_index.map(u64::from) != Some(applied_index)
+    {
         return None;
     }
     let resolved = if peer.may_read(&shard.ctx) { fresh } else { peer.resolved_ts().unwrap_or_default() };
