@@ -33,7 +33,7 @@ pub enum RebuildError {
     #[error("the difference is recorded for region {0}, which has split; rebuild that region instead")]
     Split(u64),
     #[error(
-        "the replica on store {0} is down, unreadable or too far behind, so its data cannot replace the others'; try again when it has caught up, or else rebuild it from another with --from-store"
+        "the replica on store {0} is down, unreadable or too far behind, so its data cannot replace the others'; try again when it has caught up"
     )]
     NoSource(u64),
     #[error(
