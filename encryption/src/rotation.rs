@@ -117,7 +117,7 @@ impl Encryption {
             executor::sleep(PRESENCE_INTERVAL).await;
             let _changing = shared.changing.lock().await;
             let Ok(names) = executor::fs::read_dir(dir).await else { continue };
-            if KEY_FILES.iter().any(|file| !names.iter().any(|name| name == file)) {
+            if KEY_FILES.iter().all(|file| !names.iter().any(|name| name == file)) {
                 let state = shared.state().clone();
                 match store(shared, dir, state).await {
                     Ok(()) => tracing::warn!(dir = %dir.display(), "a file with data keys was deleted; wrote it again"),
