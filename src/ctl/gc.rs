@@ -84,7 +84,7 @@ async fn show(pd: &PdClient, console: &Console) -> Result<()> {
 
 async fn resolve(client: &Client, start_ts: u64, force: Option<Outcome>, console: &Console) -> Result<()> {
     let now = client.timestamp().await?;
-    // The stores refuse to check such a transaction, and all reads between now and then.
+    // The stores refuse to check the status of such a transaction.
     let is_future = start_ts >= now;
     ensure!(
         !is_future || force == Some(Outcome::Rollback),
