@@ -2,7 +2,8 @@
 //!
 //! A release wakes the oldest transaction's request first. That request reports a write conflict, so that its client
 //! retries, or takes the lock itself if it allows conflicts. The other waiters wake after a delay, unless the key is
-//! locked again by then. The delay gives the first client time to retry.
+//! locked again by then. The delay gives the first client time to retry. A request that takes the lock itself keeps
+//! its turn until that attempt ends.
 //!
 //! A key with shared locks is released with the last of them. Shared locks are *shrink-only* once an exclusive request
 //! has met them: no further transaction may join. If a key gets shared locks that are not shrink-only, all its waiters
@@ -78,6 +79,8 @@ struct Queue {
     waiters: BTreeMap<(TimeStamp, WaiterId), Waiter>,
     /// When to wake the remaining waiters, and the `start_ts` and `commit_ts` of the last release.
     delayed_wake: Option<(Instant, TimeStamp, TimeStamp)>,
+    /// The woken waiter that is trying to take the lock. The delayed wake-up must not let another overtake it.
+    turn: Option<WaiterId>,
     /// When to notify the waiters of new holders.
     notify_at: Option<Instant>,
 }
@@ -116,6 +119,7 @@ impl LockWaitQueues {
         let queue = self.queues.get_mut(&released.key)?;
         let ((_, id), waiter) = queue.waiters.pop_first()?;
         queue.delayed_wake = Some((now + WAKE_UP_DELAY, released.start_ts, released.commit_ts));
+        queue.turn = waiter.allows_conflict.then_some(id);
         self.remove_from_index(id, &released.key);
         let Released { start_ts, commit_ts, .. } = *released;
         let wake_up = if waiter.allows_conflict { WakeUp::Retry } else { WakeUp::Released { start_ts, commit_ts } };
@@ -146,6 +150,13 @@ impl LockWaitQueues {
         WakeUp::TimedOut(queue.and_then(|queue| queue.holder_change.clone()))
     }
 
+    /// Records that a woken waiter no longer tries to take the lock.
+    pub fn end_turn(&mut self, key: &Bytes, id: WaiterId) {
+        if let Some(queue) = self.queues.get_mut(key) {
+            queue.turn.take_if(|turn| *turn == id);
+        }
+    }
+
     /// Removes a waiter whose client or region is gone.
     pub fn cancel(&mut self, id: WaiterId) -> Option<Waiter> {
         let (key, start_ts) = self.index.get(&id).cloned()?;
@@ -161,14 +172,16 @@ impl LockWaitQueues {
         let mut out = Vec::new();
         for queue in self.queues.values_mut() {
             if let Some((_, start_ts, commit_ts)) = queue.delayed_wake.filter(|(at, ..)| *at <= now) {
-                queue.delayed_wake = None;
                 // Stop at the first waiter that takes the lock itself. The later ones wait for it.
-                while let Some(((_, id), waiter)) = queue.waiters.pop_first() {
+                while queue.turn.is_none()
+                    && let Some(((_, id), waiter)) = queue.waiters.pop_first()
+                {
                     if waiter.allows_conflict {
+                        queue.turn = Some(id);
                         out.push((id, WakeUp::Retry));
-                        break;
+                    } else {
+                        out.push((id, WakeUp::Released { start_ts, commit_ts }));
                     }
-                    out.push((id, WakeUp::Released { start_ts, commit_ts }));
                 }
                 // That waiter may finish without taking the lock, so schedule another wake-up.
                 queue.delayed_wake = Some((now + WAKE_UP_DELAY, start_ts, commit_ts));
@@ -297,21 +310,27 @@ mod tests {
         let third = queues.wait(&key, force(20)).expect("below capacity");
         queues.wait(&key, waiter(30)).expect("below capacity");
         assert_eq!(queues.on_release(Instant(0), &released(0)), Some((first, WakeUp::Retry)));
+        queues.end_turn(&key, first);
         let woken = queues.poll(Instant(20 * MILLI));
         assert_eq!(woken.last(), Some(&(third, WakeUp::Retry)));
         assert_eq!((woken.len(), queues.len()), (2, 1));
     }
 
     #[test]
-    fn wake_up_continues_if_woken_waiter_takes_no_lock() {
+    fn wake_up_continues_only_once_the_woken_waiter_has_taken_no_lock() {
         let mut queues = LockWaitQueues::new(10);
         let key = Bytes::from("k");
         let force = |ts| Waiter { allows_conflict: true, ..waiter(ts) };
         let [first, second, third] = [10, 20, 30].map(|ts| queues.wait(&key, force(ts)).expect("below capacity"));
         assert_eq!(queues.on_release(Instant(0), &released(0)), Some((first, WakeUp::Retry)));
-        assert_eq!(queues.poll(Instant(20 * MILLI)), [(second, WakeUp::Retry)]);
-        assert_eq!(queues.next_wake(), Some(Instant(40 * MILLI)));
-        assert_eq!(queues.poll(Instant(40 * MILLI)), [(third, WakeUp::Retry)]);
+        assert_eq!(queues.poll(Instant(20 * MILLI)), [], "the first waiter is slow");
+        queues.end_turn(&key, first);
+        assert_eq!(queues.poll(Instant(40 * MILLI)), [(second, WakeUp::Retry)]);
+        queues.end_turn(&key, first);
+        assert_eq!(queues.poll(Instant(60 * MILLI)), [], "the second waiter is slow");
+        queues.end_turn(&key, second);
+        assert_eq!(queues.next_wake(), Some(Instant(80 * MILLI)));
+        assert_eq!(queues.poll(Instant(80 * MILLI)), [(third, WakeUp::Retry)]);
         assert_eq!(queues.next_wake(), None);
     }
 

@@ -42,9 +42,10 @@ pub(crate) struct WaiterManager {
     is_timer_running: Cell<bool>,
 }
 
-/// A position in a wait queue, released on drop.
+/// A position in a wait queue, and after a wake-up the turn to take the lock. Both are released on drop.
 pub(crate) struct WaitHandle {
     manager: Rc<WaiterManager>,
+    key: Bytes,
     id: WaiterId,
     until: Instant,
     wake_ups: mpsc::UnboundedReceiver<WakeUp>,
@@ -57,7 +58,7 @@ impl WaiterManager {
         let id = self.queues.borrow_mut().wait(key, waiter)?;
         let (sender, wake_ups) = mpsc::unbounded();
         self.senders.borrow_mut().insert(id, sender);
-        Ok(WaitHandle { manager: self.clone(), id, until, wake_ups })
+        Ok(WaitHandle { manager: self.clone(), key: key.clone(), id, until, wake_ups })
     }
 
     /// Wakes the waiters of removed locks.
@@ -119,7 +120,7 @@ impl WaiterManager {
 
 impl WaitHandle {
     /// Waits for a wake-up or the timeout. Fails with [`TxnError::Deadlock`] if one of `edges` closes a cycle.
-    pub(crate) async fn wait(mut self, mut edges: Edges) -> Result<WakeUp, TxnError> {
+    pub(crate) async fn wait(&mut self, mut edges: Edges) -> Result<WakeUp, TxnError> {
         loop {
             let event = {
                 let left = self.until.since(executor::now());
@@ -136,12 +137,18 @@ impl WaitHandle {
             }
         }
     }
+
+    /// Gives up the position in the queue, but not the turn.
+    pub(crate) fn leave_queue(&self) {
+        self.manager.senders.borrow_mut().remove(&self.id);
+        self.manager.queues.borrow_mut().cancel(self.id);
+    }
 }
 
 impl Drop for WaitHandle {
     fn drop(&mut self) {
-        self.manager.senders.borrow_mut().remove(&self.id);
-        self.manager.queues.borrow_mut().cancel(self.id);
+        self.leave_queue();
+        self.manager.queues.borrow_mut().end_turn(&self.key, self.id);
     }
 }
 

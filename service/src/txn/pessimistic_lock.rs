@@ -47,6 +47,8 @@ impl Request {
         let shard = self.service.host.local(RegionId(context.region_id));
         let wait_max = shard.map_or(Duration::ZERO, |shard| shard.ctx.config.pessimistic.wait_max);
         let until = wait_until(message.wait_timeout, wait_max, self.deadline);
+        // The handle of the last wait lives until the next attempt has ended.
+        let mut turn = None;
         loop {
             let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
             let job = Job {
@@ -65,18 +67,19 @@ impl Request {
                 RunResult::Done(response) => return Ok(response),
                 RunResult::Waiting(queued) => queued,
             };
+            let handle = turn.insert(handle);
             let wait =
                 |holder| Wait { txn: start_ts, holder, key: info.key.clone(), tag: context.resource_group_tag.clone() };
             let edges = Edges::report(&self.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
             let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-            let mut wake_up = pin!(handle.wait(edges).fuse());
             let mut region_changed = pin!(shard.wait_for_status_change(region, status).fuse());
             let since = executor::now();
             let woken = futures_util::select_biased! {
-                woken = wake_up => woken,
+                woken = handle.wait(edges).fuse() => woken,
                 // The retry detects what happened to the region.
                 () = region_changed => Ok(WakeUp::Retry),
             };
+            handle.leave_queue();
             self.record_lock_wait(&info, holders(&info).first().map_or(0, |holder| holder.0), since);
             match woken? {
                 WakeUp::Retry | WakeUp::HeldBy(_) => {}
