@@ -94,6 +94,10 @@ def test_a_misleading_grant_is_refused_or_explained(site):
     grant = "auth", "role", "grant", "other", "read"
     assert "--prefix is empty" in site.admin.error(*grant, "--keyspace=shop", "--prefix=")
     assert "--keyspace is empty" in site.admin.error(*grant, "--keyspace=")
+    with connect(site.certs, site.address) as pd:
+        change = {"change": "grant", "role": "other", "access": "read", "keyspace": "", "prefix": ""}
+        pd.request("POST", "/basalt/authorization", json.dumps(change))
+        assert b"there is no keyspace" in pd.getresponse().read()
     assert "many keyspaces" in site.admin.error(*grant, "--prefix=r")
     assert "other" not in site.admin("auth")
     for prefix, covered in ("orders/", "no keys"), ("t1", "TiDB"), ("x\\x00\\x00\\x07a", "the ID 7"):

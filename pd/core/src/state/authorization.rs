@@ -22,7 +22,8 @@ impl State {
             Err(_) if matches!(change, Change::Import { .. }) => Policy::default(),
             policy => policy.map_err(|error| error.to_string())?,
         };
-        let keyspace_id = |name: &str| self.keyspace_by_name(name).map(|keyspace| keyspace.id);
+        // The lookup takes an empty name for the default keyspace, which a grant must name.
+        let keyspace_id = |name: &str| self.keyspace_by_name(name).filter(|_| !name.is_empty()).map(|found| found.id);
         let policy = before.changed(change, keyspace_id).map_err(|error| error.to_string())?;
         self.commit(vec![Op::put(POLICY_KEY, policy.encode())]);
         Ok(policy.version)
