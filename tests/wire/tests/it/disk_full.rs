@@ -209,6 +209,9 @@ fn node_without_space_to_flush_stays_up_and_restarts() {
     let number = cluster.add(disk.path().join("node"), "127.0.0.1:0");
     cluster.replicate(3);
     let unflushed = |cluster: &Cluster| cluster.metric(number, "basalt_shard_log_unflushed_bytes");
+    let wait_for_the_apply = |cluster: &Cluster| {
+        wait_for("the apply", || cluster.metric(number, "basalt_shard_memtable_bytes") > VALUES * MEBIBYTE);
+    };
     let wait_for_a_refusal = |cluster: &Cluster| {
         wait_for("a flush to be refused", || cluster.metric(number, "basalt_shard_flushes_refused_total") > 1);
     };
@@ -222,12 +225,14 @@ fn node_without_space_to_flush_stays_up_and_restarts() {
     };
     write(&cluster, MEBIBYTE);
     wait_for("the values to be logged", || unflushed(&cluster) > VALUES * MEBIBYTE);
-    wait_for("the apply", || cluster.metric(number, "basalt_shard_memtable_bytes") > VALUES * MEBIBYTE);
+    wait_for_the_apply(&cluster);
     fill_at_once(&disk, &cluster, number, 40);
     wait_for_a_refusal(&cluster);
     write(&cluster, 1);
     cluster.kill(number);
     cluster.launch(number);
+    // The log may lack the commit index of the last values. A flush that starts before their apply leaves them out.
+    wait_for_the_apply(&cluster);
     wait_for_a_refusal(&cluster);
     disk.empty();
     wait_for("the flush", || unflushed(&cluster) < MEBIBYTE);
