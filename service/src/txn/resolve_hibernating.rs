@@ -8,6 +8,7 @@
 //!
 //! A quorum that still follows the leader after the timestamp was allocated proves that any later leader starts above
 //! it. Followers learn the result one round later, unless the leader has a lease and so sends the fresh timestamp.
+//! A region with locks is scanned in each round, and resolved up to the oldest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -22,14 +23,14 @@ use crate::TikvService;
 use crate::request::Request;
 use crate::types::tracker::Tracker;
 use shard::Shard;
-use shard::read::{HibernatingLeader, hibernating_leader, set_lock_free, try_set_resolved_ts};
+use shard::read::{HibernatingLeader, ScannedLock, hibernating_leader, set_lock_free, try_set_resolved_ts};
 
 /// Regions that share one RPC to each store. Preparing them takes about a millisecond.
 const REGIONS_PER_BATCH: usize = 1024;
 
 impl TikvService {
     /// Advances hibernating `regions` to `fresh`. Each comes with whether it is known to have no locks. Returns the
-    /// regions that must be resolved one by one, because they have locks or have woken up.
+    /// regions that must be resolved one by one, because they have memory locks or have woken up.
     pub(super) async fn resolve_hibernating(
         self: &Rc<Self>,
         shard: &Shard,
@@ -38,8 +39,9 @@ impl TikvService {
     ) -> Vec<RegionId> {
         let mut others = Vec::new();
         for chunk in regions.chunks(REGIONS_PER_BATCH) {
+            let mut oldest_locks = BTreeMap::new();
             for (region, _) in chunk.iter().filter(|(_, is_lock_free)| !is_lock_free) {
-                self.check_lock_free(shard, *region).await;
+                oldest_locks.extend(self.find_oldest_lock(shard, *region).await.map(|lock| (*region, lock)));
                 executor::yield_now().await;
             }
             self.concurrency.update_max_ts(fresh);
@@ -48,7 +50,8 @@ impl TikvService {
             };
             let mut leaders = Vec::with_capacity(chunk.len());
             for (region, _) in chunk {
-                match hibernating_leader(shard, *region, fresh).filter(has_no_memory_locks) {
+                match hibernating_leader(shard, *region, fresh, oldest_locks.remove(region)).filter(has_no_memory_locks)
+                {
                     Some(leader) => leaders.push(leader),
                     None => others.push(*region),
                 }
@@ -60,14 +63,15 @@ impl TikvService {
     }
 
     /// Scans the locks of `region`, and records if it has none. The result holds until the region applies an entry.
-    async fn check_lock_free(self: &Rc<Self>, shard: &Shard, region: RegionId) {
-        let Some(Ok(read)) = shard.context_of(region).map(|(context, _)| shard.read(&context, TimeStamp::MAX)) else {
-            return;
-        };
-        let oldest = Request::new(self.clone(), None, Tracker::default()).scan_locks(&read, TimeStamp::MAX).await;
-        if oldest.is_ok_and(|oldest| oldest.is_max()) {
+    async fn find_oldest_lock(self: &Rc<Self>, shard: &Shard, region: RegionId) -> Option<ScannedLock> {
+        let read = shard.read(&shard.context_of(region)?.0, TimeStamp::MAX).ok()?;
+        let start_ts =
+            Request::new(self.clone(), None, Tracker::default()).scan_locks(&read, TimeStamp::MAX).await.ok()?;
+        if start_ts.is_max() {
             set_lock_free(shard, region, read.applied_index);
+            return None;
         }
+        Some(ScannedLock { start_ts, applied_index: read.applied_index })
     }
 }
 
@@ -85,7 +89,7 @@ async fn confirm_and_advance(shard: &Shard, leaders: &[HibernatingLeader], fresh
         if leader.is_confirmed(|store| confirmed.get(&store).is_some_and(|regions| regions.contains(&region_id))) {
             let (version, index) =
                 (region_epoch.unwrap_or_default().version, read_state.unwrap_or_default().applied_index);
-            try_set_resolved_ts(shard, RegionId(region_id), version, index, fresh);
+            try_set_resolved_ts(shard, RegionId(region_id), version, index, leader.target);
         }
     }
 }

@@ -9,8 +9,19 @@ use proto::{kvrpcpb, metapb};
 use crate::peer::{PeerState, Phase, is_quorum};
 use crate::state::Shard;
 
-/// A hibernating leader whose region has no prewrite locks.
+/// The oldest prewrite lock of a region.
+#[derive(Clone, Copy)]
+pub struct ScannedLock {
+    /// The lock's transaction.
+    pub start_ts: TimeStamp,
+    /// The applied index of the scan's snapshot.
+    pub applied_index: u64,
+}
+
+/// A hibernating leader whose region's prewrite locks are known.
 pub struct HibernatingLeader {
+    /// The timestamp that is resolved once a quorum confirms the leader.
+    pub target: TimeStamp,
     /// The region.
     pub region: Arc<metapb::Region>,
     /// The leader, its applied index and its resolved timestamp, for CheckLeader.
@@ -71,20 +82,27 @@ pub fn set_lock_free(shard: &Shard, region: RegionId, applied_index: u64) {
     }
 }
 
-/// Returns the leader of `region` if it hibernates and is known to have no prewrite locks. Its whole log is applied.
-/// With a lease it announces `fresh` as resolved, so the caller must raise `max_ts` and check the memory locks at once.
-pub fn hibernating_leader(shard: &Shard, region: RegionId, fresh: TimeStamp) -> Option<HibernatingLeader> {
+/// Returns the leader of `region` if it hibernates, and either `oldest` is current or it is known to have no prewrite
+/// locks. Its whole log is applied. With a lease it announces its target as resolved, so the caller must raise `max_ts`
+/// to `fresh` and check the memory locks at once.
+pub fn hibernating_leader(
+    shard: &Shard,
+    region: RegionId,
+    fresh: TimeStamp,
+    oldest: Option<ScannedLock>,
+) -> Option<HibernatingLeader> {
     let peers = shard.peers.borrow();
     let peer = peers.get(&region)?;
     let applied_index = peer.raft.last_index();
     let is_serving = peer.phase == Phase::Serving && peer.can_serve() && !peer.meta.region.is_in_flashback;
-    if peer.hibernation.is_awake()
-        || !is_serving
-        || peer.hibernation.lock_free_index.map(u64::from) != Some(applied_index)
-    {
+    let (target, scanned_index) = match oldest {
+        Some(lock) => (fresh.min(lock.start_ts), lock.applied_index),
+        None => (fresh, peer.hibernation.lock_free_index?.get()),
+    };
+    if peer.hibernation.is_awake() || !is_serving || scanned_index != applied_index {
         return None;
     }
-    let resolved = if peer.may_read(&shard.ctx) { fresh } else { peer.resolved_ts().unwrap_or_default() };
+    let resolved = if peer.may_read(&shard.ctx) { target } else { peer.resolved_ts().unwrap_or_default() };
     let info = kvrpcpb::LeaderInfo {
         region_id: region.0,
         peer_id: peer.meta.peer.id,
@@ -93,5 +111,5 @@ pub fn hibernating_leader(shard: &Shard, region: RegionId, fresh: TimeStamp) -> 
         read_state: Some(kvrpcpb::ReadState { applied_index, safe_ts: resolved.0 }),
     };
     let followers = peer.live_followers(&shard.ctx.links());
-    peer.raft.is_leader().then(|| HibernatingLeader { region: peer.meta.region.clone(), info, followers })
+    peer.raft.is_leader().then(|| HibernatingLeader { target, region: peer.meta.region.clone(), info, followers })
 }

@@ -7,7 +7,7 @@ pub(crate) mod safe_ts;
 mod tap;
 
 pub use hibernating::{
-    HibernatingLeader, Leaders, awake_leaders, hibernating_leader, is_awake, leaders, set_lock_free,
+    HibernatingLeader, Leaders, ScannedLock, awake_leaders, hibernating_leader, is_awake, leaders, set_lock_free,
 };
 pub use read_index::{confirm_leadership, lacks_lease, wait_for_lease};
 pub use replica::{read_applied, remote_leader, replica_read};

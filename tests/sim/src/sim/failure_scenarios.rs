@@ -23,8 +23,14 @@ const ALREADY_FULL: u64 = 1 << 30;
 impl Cluster {
     /// Starts the cluster and waits until its first region has all its replicas.
     pub(super) fn start_scenario(&mut self) -> Rc<Client> {
+        self.start_scenario_at(proto::Level::NEWEST)
+    }
+
+    /// Like [`start_scenario`](Self::start_scenario), with the version gate at `level`.
+    pub(super) fn start_scenario_at(&mut self, level: proto::Level) -> Rc<Client> {
         self.make_links_reliable();
         self.start_pd();
+        self.hold_upgrade(level);
         (0..self.nodes.len()).for_each(|index| self.start_node(index));
         let client = Rc::new(Client::new(PD_ENDPOINTS));
         self.must_put(&client, "first", RECOVERY_LIMIT);

@@ -3,7 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use base::codec::memcomparable;
+use client::Timeouts;
 use executor::sim::Link;
+use proto::{Level, kvrpcpb as kv};
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::liveness_scenarios::OUTAGE_MAX;
@@ -167,6 +170,28 @@ impl Cluster {
         let has_advanced = before.iter().zip(&after).all(|(before, after)| 0 < *before && before < after);
         assert!(has_advanced, "seed {}: from {before:?} to {after:?}", self.seed);
         assert_eq!(self.shard_metric("wakeups_total"), wakeups, "seed {}", self.seed);
+    }
+
+    /// A region hibernates with the lock of a dead client. At the oldest `level`, its leader has no lease.
+    ///
+    /// # Panics
+    /// If a store's safe timestamp is not that of the lock, or a peer wakes up.
+    pub fn resolve_behind_abandoned_lock(mut self, level: Level) {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.advance_ts_interval = 2 * SETTLE / 3);
+        self.start_scenario_at(level);
+        let start_ts = self.block_on(RECOVERY_LIMIT, async {
+            let pd = super::comparison::connect().await.expect("PD serves");
+            let timeouts = Timeouts { call: SETTLE, retry: SETTLE };
+            let client = client::Client::new(pd, Default::default(), kv::ApiVersion::V1, timeouts);
+            let start_version = client.timestamp().await.expect("PD serves");
+            let mutations = vec![kv::Mutation { key: "key".into(), ..Default::default() }];
+            let request =
+                kv::PrewriteRequest { mutations, primary_lock: "key".into(), start_version, ..Default::default() };
+            Box::pin(client.call(&memcomparable(b"key"), b"key", request)).await.expect("the leader serves");
+            start_version
+        });
+        self.assert_hibernates();
+        assert_eq!(self.safe_timestamps(), vec![start_ts; self.nodes.len()], "seed {}", self.seed);
     }
 
     /// A region falls asleep during a round of resolved timestamps, which distant followers make long.

@@ -414,6 +414,13 @@ fn hibernating_regions_advance_their_resolved_timestamps() {
 }
 
 #[test]
+fn an_abandoned_lock_holds_the_resolved_timestamp_and_wakes_no_peer() {
+    for level in [proto::Level::V0_2, proto::Level::NEWEST] {
+        three_quiet_nodes(0).resolve_behind_abandoned_lock(level);
+    }
+}
+
+#[test]
 fn resolved_timestamps_do_not_wake_a_region_that_has_just_fallen_asleep() {
     (0..2).for_each(|seed| three_quiet_nodes(seed).hibernate_while_resolving());
 }

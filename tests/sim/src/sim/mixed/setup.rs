@@ -27,7 +27,7 @@ impl Cluster {
             (Duration::from_millis(1 << self.prng.below(7)), self.prng.below(2) as f64 / 50.0);
         reset_storage(self.seed, StorageFaults { delay_max, error_rate });
         self.start_pd();
-        self.hold_upgrade();
+        self.hold_upgrade(self.first_level());
         (0..self.nodes.len()).for_each(|index| self.start_node(index));
         self.run_until_ok(RECOVERY_LIMIT, |_| Ok(()));
         // The default of 15 peers a minute would allow hardly any move in a run.

@@ -17,9 +17,9 @@ impl Cluster {
     }
 
     /// Call it before the first node starts.
-    pub(super) fn hold_upgrade(&self) {
-        if self.first_level() < Level::NEWEST {
-            self.decide(UpgradeDecision { level: self.first_level(), is_held: true });
+    pub(in crate::sim) fn hold_upgrade(&self, level: Level) {
+        if level < Level::NEWEST {
+            self.decide(UpgradeDecision { level, is_held: true });
         }
     }
 
