@@ -112,8 +112,9 @@ fn election_without_pd_blocks_1pc_only_in_its_own_region() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut pd = PdCluster::new(dir.path(), 1);
     pd.start_member(0, &[]);
-    let cluster =
-        Cluster::start(ClusterOptions { external_pd: Some(pd.addresses[0].clone()), ..ClusterOptions::default() });
+    // With more cores, migrations would separate the regions and move their leaders.
+    let external_pd = Some(pd.addresses[0].clone());
+    let cluster = Cluster::start(ClusterOptions { external_pd, cores: 1, ..ClusterOptions::default() });
     cluster.replicate(3);
     cluster.ctl(&["scheduler", "pause", "all", "600"]);
     block_on(async {
