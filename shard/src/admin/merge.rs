@@ -59,7 +59,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Ticks between two checks of a prepared merge.
 const CHECK_TICKS: u32 = 5;
 
-/// Checks after which a source leader that cannot decide on a rollback transfers its leadership.
+/// Checks after which a source leader that can neither commit nor roll back transfers its leadership.
 const CHECKS_BEFORE_TRANSFER: u32 = 20;
 
 /// Checks after which a source leader requests the target's leadership. The source's keys are unavailable meanwhile.
@@ -305,14 +305,15 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
         } else if is_leader && !target.is_leader() {
             // Request the target's leadership, so that this node can propose CommitMerge. On the node of the target's
             // current leader, the source's peer may lag, and a merge source sends no snapshots.
-            let source = peers.get_mut(&region).expect("the source was found above");
-            source.merging.checks += 1;
-            if source.merging.checks.is_multiple_of(CHECKS_BEFORE_RECLAIM) {
+            if (source.merging.checks + 1).is_multiple_of(CHECKS_BEFORE_RECLAIM) {
                 peers.get_mut(&target_id).expect("the target was found above").role.reclaim_ticks = 1;
                 if shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {
-                    peers.skip_wakeups();
+                    peers.get_mut(&region).expect("the source was found above").merging.checks = 0;
+                    return peers.skip_wakeups();
                 }
             }
+            // This node may be cut off from the target's leader, which then gets neither the request nor PrepareMerge.
+            count_undecided_check(shard, region, peers, ready);
         }
     } else if is_leader && must_roll_back(&target.meta, &state) {
         propose_rollback(shard, region, peers.get_mut(&region).expect("the source was found above"), &state);

@@ -151,6 +151,23 @@ impl Cluster {
         self.shard_metric("wakeups_total") - before
     }
 
+    /// The link between the leaders of two regions fails just as their merge is prepared. The source must serve again
+    /// while the link is still down.
+    pub fn cut_link_during_merge(mut self) {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.merges = true);
+        let client = self.start_scenario();
+        self.split_at(b"m", RECOVERY_LIMIT);
+        self.ensure_leader_on(b"", 0);
+        self.ensure_leader_on(b"z", 1);
+        self.run_for(Duration::from_millis(200));
+        let (source, target) = (self.region_of(b"").id, self.region_of(b"z").id);
+        self.sim.partition(self.nodes[0].sim, self.nodes[1].sim);
+        let is_merged = || self.views()[2].regions().into_iter().all(|region| region.id != source);
+        self.submit_until(6 * SETTLE, &operators::merge(source, target), |pause| self.sim.run_until(pause, is_merged));
+        self.must_put(&client, "first", SETTLE);
+        assert!(is_merged(), "seed {}: the merge was not prepared", self.seed);
+    }
+
     /// No file operation of the node ends for 30 s. Returns PD's list of stores at the end of that time.
     pub fn list_stores_with_hung_disk(mut self) -> String {
         self.start_scenario();

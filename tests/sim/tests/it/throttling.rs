@@ -70,3 +70,8 @@ fn a_drain_that_cannot_read_a_region_backs_off_and_names_the_cause() {
 fn a_merge_that_a_cut_link_prevents_wakes_no_peer() {
     assert_eq!(cluster(0, 3, None).merge_across_cut_link(), 0);
 }
+
+#[test]
+fn a_prepared_merge_ends_although_its_leaders_are_cut_from_each_other() {
+    (0..3).for_each(|seed| cluster(seed, 3, None).cut_link_during_merge());
+}
