@@ -67,6 +67,16 @@ pub enum Error {
     #[error("the range {0} is not empty; delete its keys, or give --allow-non-empty to overwrite them")]
     NotEmpty(String),
     #[error(
+        "the range {0} is not empty, so it would not equal the moment; restore into another cluster, or give --replace \
+         to delete all its keys first"
+    )]
+    NotReplaced(String),
+    #[error(
+        "the range holds another restore than the base of this incremental backup, so it would not equal the moment; \
+         begin again with the full backup and --replace"
+    )]
+    OtherBase,
+    #[error(
         "this incremental backup has the changes since {0}, and the range does not hold the backup before it; \
          restore the earlier backups first, or give --allow-non-empty if another tool has restored them"
     )]

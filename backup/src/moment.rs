@@ -1,9 +1,14 @@
 //! Timestamps as users read and write them.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use base::TimeStamp;
+
+/// Dates without separators, and Unix times up to microseconds. As timestamps they would lie before 1983. Smaller numbers
+/// are a common way to say "from the beginning".
+const AMBIGUOUS: Range<u64> = 10_u64.pow(7)..10_u64.pow(17);
 
 /// A timestamp. It is shown with its time in UTC, and parsed from a number or from a time with an offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,16 +25,27 @@ impl FromStr for Moment {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Moment, Self::Err> {
-        let of_time = || {
-            u64::try_from(text.parse::<jiff::Timestamp>().ok()?.as_millisecond())
-                .ok()?
-                .checked_mul(TimeStamp::from_millis(1).0)
-        };
-        let ts = text.parse().ok().or_else(of_time);
-        ts.map(Moment).ok_or(
-            "give a timestamp of PD, or a time with its offset, like 2030-01-31T09:30:00Z or '2030-01-31 10:30+01'",
-        )
+        let text = text.trim();
+        match text.parse() {
+            Ok(number) if AMBIGUOUS.contains(&number) => Err(
+                "a timestamp of PD has 18 digits; write Unix seconds like @1896082200, or a time like 2030-01-31T09:30:00Z",
+            ),
+            Ok(ts) => Ok(Moment(ts)),
+            Err(_) => parse_time(text).map(Moment).ok_or(
+                "give a timestamp of PD, or a time with its offset, like 2030-01-31T09:30:00Z or '2030-01-31 10:30+01'",
+            ),
+        }
     }
+}
+
+fn parse_time(text: &str) -> Option<u64> {
+    let time = match (text.strip_prefix('@'), text.rsplit_once(' ')) {
+        (Some(seconds), _) => jiff::Timestamp::from_second(seconds.parse().ok()?),
+        (_, Some((time, "UTC" | "GMT" | "Z"))) => format!("{}Z", time.trim_end_matches(" +0000")).parse(),
+        (_, Some((time, offset))) if offset.starts_with(['+', '-']) => format!("{time}{offset}").parse(),
+        _ => text.parse(),
+    };
+    u64::try_from(time.ok()?.as_millisecond()).ok()?.checked_mul(TimeStamp::from_millis(1).0)
 }
 
 #[cfg(test)]
@@ -38,10 +54,23 @@ mod tests {
 
     #[test]
     fn a_time_needs_its_offset() {
-        for text in ["1970-01-01T00:01:00Z", "1970-01-01 01:01+01", "15728640000"] {
-            assert_eq!(text.parse(), Ok(Moment(60_000 << 18)));
+        for text in [
+            "2030-01-31T09:30:00Z",
+            "2030-01-31 10:30+01",
+            "2030-01-31 09:30:00 UTC",
+            "2030-01-31 09:30:00 +0000 UTC",
+            "2030-01-31 17:30:00.000 +0800",
+            "2030-01-31 04:30:00 -05:00",
+            "@1896082200",
+            "497046572236800000\n",
+        ] {
+            assert_eq!(text.parse(), Ok(Moment(1_896_082_200_000 << 18)), "{text}");
         }
-        for text in ["2030-01-31 10:30", "1969-01-01T00:00Z", "9000-01-01T00:00Z", ""] {
+        let numbers = ["20300131", "1896082200", "1896082200000", "20300131093000", "@1896082200000"];
+        for text in ["2030-01-31 10:30", "2030-01-31 10:30 CST", "1969-01-01T00:00Z", "9000-01-01T00:00Z", ""]
+            .into_iter()
+            .chain(numbers)
+        {
             assert!(text.parse::<Moment>().is_err(), "{text}");
         }
         assert_eq!(Moment(60_000 << 18).to_string(), "1970-01-01T00:01:00.000Z (15728640000)");

@@ -13,6 +13,15 @@ use proto::cdcpb::event::{LogType, Row};
 use crate::locks::{LockTracker, TrackedLock};
 use crate::rows::{Rows, Selection, bare_row, commit_row, op_type, push_committed, raw_row, value_at};
 
+/// Keeps each key's last put of a raw batch under API V2. They share a timestamp, so only that one is stored.
+pub fn last_puts(mut changes: Vec<Modify>) -> Vec<Modify> {
+    let mut seen = BTreeSet::new();
+    changes.reverse();
+    changes.retain(|change| matches!(change, Modify::Put { key, .. } if seen.insert(key.clone())));
+    changes.reverse();
+    changes
+}
+
 /// Follows the writes of one subscription. It must not be used after an error.
 #[derive(Default)]
 pub struct Capture {
@@ -32,11 +41,7 @@ impl Capture {
     /// Queues the changes of the next applied entry.
     pub fn push(&mut self, mut changes: Vec<Modify>) {
         if self.selection.is_raw && changes.len() > 1 {
-            // The puts of a batch share a timestamp, so only a key's last one is stored.
-            let mut seen = BTreeSet::new();
-            changes.reverse();
-            changes.retain(|change| matches!(change, Modify::Put { key, .. } if seen.insert(key.clone())));
-            changes.reverse();
+            changes = last_puts(changes);
         }
         self.pending.extend(changes);
     }
@@ -59,6 +64,8 @@ impl Capture {
     /// Converts about `bytes` of the queued changes. `view` must contain them, and may contain later ones.
     pub fn step(&mut self, view: &impl ReadView, resolved: TimeStamp, bytes: usize) -> Result<Rows, ReadError> {
         let (mut out, is_raw) = (Rows::default(), self.selection.is_raw);
+        // A feed has promised that no version up to `resolved` follows. A log needs it for later moments.
+        let resolved = if self.selection.is_log { TimeStamp::ZERO } else { resolved };
         while out.bytes < bytes
             && let Some(change) = self.pending.pop_front()
         {

@@ -8,6 +8,6 @@ mod locks;
 mod rows;
 mod scan;
 
-pub use capture::Capture;
+pub use capture::{Capture, last_puts};
 pub use rows::{Rows, Selection};
 pub use scan::IncrementalScan;

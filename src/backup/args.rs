@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, Mode, Moment, PointInTime, RestoreOptions, Selection};
+use backup::{
+    Archive, BackupOptions, Cluster, ExistingKeys, KeyspaceMatch, Mode, Moment, PointInTime, RestoreOptions, Selection,
+};
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use proto::backup::CompressionType;
@@ -75,6 +77,9 @@ pub struct RestoreArgs {
     /// Restore into a range that has keys. The backup's keys replace equal ones, and the others stay.
     #[arg(long)]
     allow_non_empty: bool,
+    /// Delete all keys of the selected range first, once the files are verified. It then equals the backup or the moment.
+    #[arg(long, conflicts_with = "allow_non_empty")]
+    replace: bool,
     /// Restore although a log backup or a TiCDC changefeed follows the range. They miss the restored keys.
     #[arg(long)]
     allow_unlogged: bool,
@@ -170,7 +175,11 @@ impl RestoreArgs {
                 None if self.keep_keyspace_ids => KeyspaceMatch::Id,
                 None => KeyspaceMatch::Name,
             },
-            allows_non_empty: self.allow_non_empty,
+            existing_keys: match (self.replace, self.allow_non_empty) {
+                (true, _) => ExistingKeys::Replace,
+                (false, true) => ExistingKeys::Merge,
+                (false, false) => ExistingKeys::Refuse,
+            },
             allows_unlogged: self.allow_unlogged,
             bytes_per_second: self.rate_limit,
             concurrency: self.concurrency.map(usize::from),

@@ -2,13 +2,14 @@
 //!
 //! `placement` matches the keyspaces. `record` decides whether the range may be written, and keeps the progress in PD.
 //! `layout` prepares the regions. `ingest` loads one piece through `download`, and `checksum` compares it with the backup.
-//! `replay` adds the changes of a log backup, through `sorter`.
+//! `replay` adds the changes of a log backup, through `sorter`. `clear` first deletes the keys that are to be replaced.
 //!
 //! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
 //! newer deletes in a range that looks empty, or join old versions below the GC safe point, which each replica removes
 //! at its own pace.
 
 mod checksum;
+mod clear;
 mod download;
 mod ingest;
 mod layout;
@@ -52,6 +53,17 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The pieces in flight for each store, unless the options set their number.
 const PIECES_PER_STORE: usize = 4;
 
+/// What becomes of the keys that the range already has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExistingKeys {
+    /// The restore is refused.
+    Refuse,
+    /// The backup's keys overwrite equal ones, and the others stay.
+    Merge,
+    /// They are deleted.
+    Replace,
+}
+
 /// What to restore, and how.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
@@ -59,8 +71,8 @@ pub struct RestoreOptions {
     pub selection: Selection,
     /// Which keyspace of the backup belongs in which of the target.
     pub keyspace_match: KeyspaceMatch,
-    /// Overwrites the keys that the range already has.
-    pub allows_non_empty: bool,
+    /// What becomes of the keys that the range already has.
+    pub existing_keys: ExistingKeys,
     /// Restores although a log backup or a changefeed would miss the keys.
     pub allows_unlogged: bool,
     /// The download limit of each store; 0 for none.
@@ -157,7 +169,7 @@ pub async fn restore(
         progress.note("warning: the backup has no keys in the selected range");
     }
     let claim = Claim::acquire(cluster, "restore", &run.id).await?;
-    let result = guarded(run.check_and_load(changes), claim.keep()).await;
+    let result = guarded(run.check_and_load(&placement, changes), claim.keep()).await;
     claim.release().await;
     let files = Summary::of(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
     let (verified_ranges, replayed_keys) = result?;
@@ -211,13 +223,24 @@ impl Run<'_> {
     }
 
     /// Returns the number of pieces that were compared with the backup, and that of the replayed keys.
-    async fn check_and_load(&self, changes: Option<Sorted>) -> Result<(u64, u64)> {
+    async fn check_and_load(&self, placement: &Placement, changes: Option<Sorted>) -> Result<(u64, u64)> {
         let record = RefCell::new(self.admit().await?);
         if record.borrow().loaded_pieces > 0 {
             self.progress.note("resuming the interrupted restore");
         }
         let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
         verify_files(self.archive, files, self.progress).await?;
+        if self.options.existing_keys == ExistingKeys::Replace {
+            // A range that is half deleted is no base, and no run without the flag may continue in it.
+            self.save(&Record::of_clearing()).await?;
+            if self.scope.mode == Mode::Txn {
+                let ts = self.cluster.timestamp().await?;
+                self.progress.note(&format!(
+                    "note: until GC passes it, `basalt backup --backup-ts {ts}` can save the replaced keys"
+                ));
+            }
+            guarded(self.clear(placement), interruption()).await?;
+        }
         let ts = self.timestamp_after_backup().await?;
         let service = format!("basalt-restore-{}", self.id);
         let request = GcRequest { service, ts, ttl: PAUSE_TTL, remedy: "run the same command again" };

@@ -172,6 +172,11 @@ impl Placement {
         }
     }
 
+    /// Returns the ranges of the target that receive the selected keys.
+    pub(super) fn targets(&self) -> impl Iterator<Item = &KeyRange> {
+        self.parts.iter().map(|part| &part.target)
+    }
+
     /// Returns a key's place in the target, or `None` if it is not selected.
     pub(super) fn place_key(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let contains = |range: &KeyRange| base::keys::contains(&range.start, &range.end, key);

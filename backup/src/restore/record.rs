@@ -5,7 +5,7 @@ use bytes::Bytes;
 use client::Failure;
 use prost::Message as _;
 
-use super::{KeyspaceMatch, Run};
+use super::{ExistingKeys, KeyspaceMatch, Run};
 use crate::cluster::Depth;
 use crate::manifest::Manifest;
 use crate::scope::Scope;
@@ -41,9 +41,21 @@ pub(super) struct Record {
     /// After incremental backups: the start of the first. They have no range deletions since then.
     #[prost(uint64, tag = "10")]
     pub(super) chain_start: u64,
+    /// A full backup was merged with the range's keys, so it cannot be rolled forward to a moment.
+    #[prost(bool, tag = "11")]
+    has_other_keys: bool,
 }
 
 impl Record {
+    /// Returns the record of an unfinished restore of no backup.
+    pub(super) fn of_clearing() -> Record {
+        Record { digest: "clearing".into(), ..Record::default() }
+    }
+
+    fn new(Manifest { digest, meta, .. }: &Manifest) -> Record {
+        Record { digest: digest.clone(), source: meta.cluster_id, backup_ts: meta.end_version, ..Default::default() }
+    }
+
     /// The range is about to differ from the backup, so a later run must not compare them.
     pub(super) fn begin_replay(&mut self, to: u64) {
         (self.is_exclusive, self.restored_ts, self.backup_ts) = (false, to, to);
@@ -74,8 +86,16 @@ impl Run<'_> {
             KeyspaceMatch::Id => "id".into(),
             KeyspaceMatch::SourceId(id) => id.to_string(),
         };
+        let (existing, since) = (self.options.existing_keys, self.manifest.meta.start_version);
+        if existing == ExistingKeys::Replace {
+            self.check_replaceable()?;
+            return Ok(Record { keyspace_match, is_exclusive: true, ..Record::new(self.manifest) });
+        }
+        // A moment has no other keys. Only the base of an incremental backup may come from another tool.
+        let may_merge = existing == ExistingKeys::Merge && (self.restored_ts == 0 || (since != 0 && last.is_none()));
         // An interrupted run with another match has left the keys of other keyspaces.
         let last = last.filter(|last| last.is_finished || last.keyspace_match == keyspace_match);
+        let last = last.filter(|last| self.restored_ts == 0 || !last.has_other_keys);
         let is_empty = !self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
         let is_ahead = |last: &&Record| {
             !last.is_finished && last.digest == self.manifest.digest && last.restored_ts > self.restored_ts
@@ -83,16 +103,29 @@ impl Run<'_> {
         if let Some(ahead) = last.as_ref().filter(is_ahead).filter(|_| !is_empty) {
             let to = crate::Moment(ahead.restored_ts);
             return Err(Error::Invalid(format!(
-                "an interrupted restore has left keys of {to}; finish it, or delete the range's keys"
+                "an interrupted restore has left keys of {to}; finish it, or give --replace with a full backup"
             )));
         }
         let earlier = last.as_ref().map(|last| last.chain_start).filter(|start| *start != 0);
-        let chain_start = self.manifest.meta.start_version.min(earlier.unwrap_or(u64::MAX));
-        match decide(self.manifest, last, is_empty, self.options.allows_non_empty) {
+        let chain_start = since.min(earlier.unwrap_or(u64::MAX));
+        match decide(self.manifest, last, is_empty, may_merge) {
             Ok(record) => Ok(Record { keyspace_match, chain_start, ..record }),
+            Err(Refusal::NotEmpty) if self.restored_ts != 0 => Err(Error::NotReplaced(self.scope.range.to_string())),
+            Err(Refusal::NoBase) if existing == ExistingKeys::Merge => Err(Error::OtherBase),
             Err(Refusal::NotEmpty) => Err(Error::NotEmpty(self.scope.range.to_string())),
-            Err(Refusal::NoBase) => Err(Error::NoBase(self.manifest.meta.start_version)),
+            Err(Refusal::NoBase) => Err(Error::NoBase(since)),
         }
+    }
+
+    fn check_replaceable(&self) -> Result<()> {
+        let refusal = if self.manifest.meta.start_version != 0 {
+            "--replace needs a full backup; give it when you restore that, and omit it for the incremental ones"
+        } else if !self.scope.is_versioned() {
+            "--replace needs API V2 for raw keys; delete the range's keys instead"
+        } else {
+            return Ok(());
+        };
+        Err(Error::Invalid(refusal.into()))
     }
 
     pub(super) async fn save(&self, record: &Record) -> Result<()> {
@@ -112,8 +145,7 @@ impl Run<'_> {
 }
 
 fn decide(manifest: &Manifest, last: Option<Record>, is_empty: bool, is_allowed: bool) -> Result<Record, Refusal> {
-    let (digest, meta) = (manifest.digest.clone(), &manifest.meta);
-    let new = Record { digest, source: meta.cluster_id, backup_ts: meta.end_version, ..Default::default() };
+    let (new, meta) = (Record::new(manifest), &manifest.meta);
     let is_incremental = meta.start_version != 0;
     // The changes since an earlier time include those since the last restore.
     let is_base = |last: &Record| {
@@ -126,8 +158,10 @@ fn decide(manifest: &Manifest, last: Option<Record>, is_empty: bool, is_allowed:
         Some(last) if last.digest == new.digest && !last.is_finished => {
             Ok(Record { is_exclusive: last.is_exclusive && !is_allowed, ..last })
         }
-        Some(last) if is_incremental && is_base(&last) => Ok(Record { was_left_empty: is_empty, ..new }),
-        _ if is_allowed => Ok(new),
+        Some(last) if is_incremental && is_base(&last) => {
+            Ok(Record { was_left_empty: is_empty, has_other_keys: last.has_other_keys, ..new })
+        }
+        _ if is_allowed => Ok(Record { has_other_keys: !is_incremental, ..new }),
         _ => Err(if is_incremental { Refusal::NoBase } else { Refusal::NotEmpty }),
     }
 }
@@ -144,6 +178,7 @@ mod tests {
             Some(Record {
                 restored_ts: 0,
                 chain_start: 0,
+                has_other_keys: false,
                 digest: digest.into(),
                 source,
                 backup_ts,

@@ -165,7 +165,7 @@ impl Run<'_> {
     }
 
     /// Writes the rows that are in the region of the first, and returns their number.
-    async fn write_rows(&self, rows: &[Row]) -> Attempt<usize> {
+    pub(super) async fn write_rows(&self, rows: &[Row]) -> Attempt<usize> {
         let region = self.cluster.locate(&memcomparable(&rows[0].key)).await?;
         let count =
             rows.partition_point(|row| region.range.end.is_empty() || memcomparable(&row.key) < region.range.end);

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use base::Instant;
 use executor::Class;
 use mvcc::txn::TimeStamp;
 use shard::read::TapStatus;
@@ -71,21 +70,12 @@ impl Resolver {
             let next = executor::now()
                 + self.limits.config.interval.max(self.pace.least).max(self.pace.per_feed * feeds.len() as u32);
             self.run_round(&feeds).await;
-            self.pause_until(next).await;
+            executor::sleep(next.since(executor::now())).await;
             feeds.extend(self.added.take());
             feeds.retain(|feed| feed.strong_count() > 0);
         }
         self.metrics.lag_seconds.set(0);
         self.is_running.set(false);
-    }
-
-    /// Keeps the timestamps of raw writes close to the real time meanwhile, since a restore selects by them.
-    async fn pause_until(&self, next: Instant) {
-        while self.service.host.node.api == ApiMode::V2 && executor::now() + self.limits.config.interval < next {
-            executor::sleep(self.limits.config.interval).await;
-            self.fetch_timestamp().await;
-        }
-        executor::sleep(next.since(executor::now())).await;
     }
 
     async fn run_round(self: &Rc<Self>, feeds: &[Weak<Feed>]) {

@@ -185,7 +185,12 @@ impl Request {
         if count > 1 && self.are_large(count) {
             self.keep_turn(context, &mut stamp).await?;
         }
-        let changes = self.for_pairs(count, move || changes(ts)).await;
+        let mut changes = self.for_pairs(count, move || changes(ts)).await;
+        if ts != 0 && count > 1 && !shard::fits_one_entry(&*self.shard(context)?, &changes) {
+            // Feeds and logs could not order two values of one version in different entries.
+            self.keep_turn(context, &mut stamp).await?;
+            changes = Box::pin(executor::blocking(Class::Foreground, move || cdc::last_puts(changes))).await;
+        }
         let is_large_batch = count > 1 && shard::is_large_write(&*self.shard(context)?, &changes);
         if is_large_batch {
             self.keep_turn(context, &mut stamp).await?;

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use base::{CoreId, RegionId};
+use base::{CoreId, Instant, RegionId};
+use executor::Class;
 
 use crate::state::concurrency_manager::run_while;
 use crate::state::pd_clock::{PD_TIMEOUT, busy};
@@ -13,6 +14,12 @@ use shard::{CoordinatorMessage, CoreHost, RegionError, reply};
 
 /// Timestamps per batch. Unused ones are skipped.
 const BATCH_SIZE: u32 = 256;
+/// A write takes no timestamp from a batch that was requested longer before it, since a restore selects by timestamps.
+const AGE_MAX: Duration = Duration::from_millis(800);
+/// The age at which a batch is replaced in the background, so that occasional writes do not wait for PD.
+const RENEWAL_AGE: Duration = Duration::from_millis(100);
+/// How long after a core's last write those renewals go on.
+const RENEWAL_PERIOD: Duration = Duration::from_secs(60);
 
 /// One core's current batch of timestamps.
 #[derive(Default)]
@@ -21,6 +28,9 @@ pub(crate) struct CausalTsProvider {
     end: Cell<u64>,
     /// The [`CoreHost::ts_generation`] in which the batch was requested.
     generation: Cell<u64>,
+    requested_at: Cell<Instant>,
+    /// The time of the last write, while the renewals run.
+    written_at: Cell<Option<Instant>>,
     /// Alive while a whole batch is on its way.
     refill: RefCell<Weak<()>>,
     in_flight: Rc<RefCell<BTreeSet<(RegionId, u64)>>>,
@@ -41,14 +51,18 @@ impl Drop for InFlight {
 impl CausalTsProvider {
     /// Returns a timestamp above all that this core returned before, and above those of all writes to `region` on other
     /// cores or nodes. A write with a lower one would be hidden by an earlier write. Fails if PD does not respond.
-    pub(crate) async fn next(&self, host: &CoreHost, region: RegionId) -> Result<u64, RegionError> {
+    pub(crate) async fn next(self: &Rc<Self>, host: &Rc<CoreHost>, region: RegionId) -> Result<u64, RegionError> {
+        let arrived = executor::now();
+        if self.written_at.replace(Some(arrived)).is_none() {
+            executor::spawn_local(Class::Foreground, self.clone().keep_fresh(host.clone()));
+        }
         loop {
             let next = self.next.get();
-            if self.has_next(host, region) {
+            if self.has_next(host, region, arrived) {
                 self.next.set(next + 1);
                 return Ok(next);
             }
-            let generation = host.ts_generation();
+            let (generation, requested_at) = (host.ts_generation(), executor::now());
             let (count, _refill) = self.start_request();
             let (reply, receiver) = reply();
             host.control(CoreId(0), CoordinatorMessage::Timestamps { count, reply });
@@ -60,19 +74,29 @@ impl CausalTsProvider {
                 Ok(response) => response.ok_or(RegionError::Closing)?.map_err(|error| busy(error.to_string()))?,
                 Err(_) => return Err(busy("PD did not respond in time".into())),
             };
-            if count < BATCH_SIZE && self.has_next(host, region) {
+            if count < BATCH_SIZE && self.has_next(host, region, arrived) {
                 continue;
             }
-            self.install(generation, last, count);
+            self.install(generation, requested_at, last, count);
         }
+    }
+
+    async fn keep_fresh(self: Rc<Self>, host: Rc<CoreHost>) {
+        while self.written_at.get().is_some_and(|last| executor::now().since(last) < RENEWAL_PERIOD) {
+            executor::sleep(RENEWAL_AGE).await;
+            if executor::now().since(self.requested_at.get()) >= RENEWAL_AGE {
+                self.renew(&host, PD_TIMEOUT).await;
+            }
+        }
+        self.written_at.set(None);
     }
 
     /// Replaces the batch. Returns a fresh timestamp below all that later writes get, unless PD fails to respond.
     pub(crate) async fn renew(&self, host: &CoreHost, wait: Duration) -> Option<u64> {
-        let (generation, (reply, receiver)) = (host.ts_generation(), reply());
+        let (generation, requested_at, (reply, receiver)) = (host.ts_generation(), executor::now(), reply());
         host.control(CoreId(0), CoordinatorMessage::Timestamps { count: BATCH_SIZE + 1, reply });
         let last = executor::timeout(wait, receiver.wait()).await.ok()??.ok()?;
-        self.install(generation, last, BATCH_SIZE);
+        self.install(generation, requested_at, last, BATCH_SIZE);
         last.checked_sub(BATCH_SIZE.into())
     }
 
@@ -82,7 +106,8 @@ impl CausalTsProvider {
     }
 
     /// Another task may have refilled meanwhile. The higher batch stays: it is valid wherever the lower one is.
-    fn install(&self, generation: u64, last: u64, count: u32) {
+    fn install(&self, generation: u64, requested_at: Instant, last: u64, count: u32) {
+        self.requested_at.set(self.requested_at.get().max(requested_at));
         self.generation.set(self.generation.get().max(generation));
         if last >= self.end.get() {
             self.next.set((last + 1).saturating_sub(u64::from(count)).max(self.end.get()));
@@ -103,8 +128,10 @@ impl CausalTsProvider {
 
     /// The batch is invalid for a region that this core began to lead, that gained keys, or that started an import after
     /// the batch was requested.
-    fn has_next(&self, host: &CoreHost, region: RegionId) -> bool {
-        self.next.get() < self.end.get() && host.is_ts_valid(self.generation.get(), region)
+    fn has_next(&self, host: &CoreHost, region: RegionId, arrived: Instant) -> bool {
+        self.next.get() < self.end.get()
+            && arrived.since(self.requested_at.get()) <= AGE_MAX
+            && host.is_ts_valid(self.generation.get(), region)
     }
 
     /// Returns the number of timestamps to request, and a guard to hold meanwhile. While a batch is on its way, other

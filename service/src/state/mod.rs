@@ -73,7 +73,7 @@ pub struct TikvService {
     /// The transaction statuses received through `BroadcastTxnStatus`, if any.
     pub(crate) txn_statuses: RefCell<Option<Arc<TxnStatusCache>>>,
     pub(crate) time_zones: TimeZones,
-    pub(crate) causal_ts: CausalTsProvider,
+    pub(crate) causal_ts: Rc<CausalTsProvider>,
     /// One latch per region; see `raw::order`.
     pub(crate) write_turns: Rc<Latches>,
     pub(crate) response_quota: ResponseQuota,
@@ -101,7 +101,7 @@ impl TikvService {
             stale_reads: StaleReads::default(),
             txn_statuses: RefCell::default(),
             time_zones: TimeZones::default(),
-            causal_ts: CausalTsProvider::default(),
+            causal_ts: Rc::default(),
             write_turns: Rc::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
             result_bytes_max: config.result_bytes_max,

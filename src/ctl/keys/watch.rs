@@ -22,12 +22,12 @@ pub(in crate::ctl) struct WatchArgs {
     start: Option<OsString>,
     /// End key (exclusive). Defaults to no end.
     end: Option<OsString>,
-    /// Print the changes after this timestamp, such as the last resolved_ts of an earlier run. Defaults to now.
-    #[arg(long, value_name = "TIMESTAMP")]
-    from: Option<u64>,
-    /// Exit after the changes up to this timestamp.
-    #[arg(long, value_name = "TIMESTAMP")]
-    until: Option<u64>,
+    /// Print the changes after this time or timestamp, such as the last resolved_ts of an earlier run. Defaults to now.
+    #[arg(long, value_name = "TIME")]
+    from: Option<backup::Moment>,
+    /// Exit after the changes up to this time, like 2030-01-31T09:30:00Z, or timestamp.
+    #[arg(long, value_name = "TIME")]
+    until: Option<backup::Moment>,
     /// Memory for sorting changes, in MiB. A larger backlog is read several times.
     #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..))]
     sort_memory: u32,
@@ -41,7 +41,7 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
     let range = KeyRange { start: session.scope.full_key(&start), end: session.scope.full_end(&end) };
     ensure!(!range.is_empty(), "the start key must be below the end key");
     let now = session.stores.timestamp().await?;
-    let (checkpoint, until) = (args.from.unwrap_or(now), args.until.unwrap_or(u64::MAX));
+    let (checkpoint, until) = (args.from.map_or(now, |from| from.0), args.until.map_or(u64::MAX, |until| until.0));
     ensure!(checkpoint <= now, "--from is in the future; the current timestamp is {now}");
     ensure!(checkpoint <= until, "--until must not be before --from, which is {checkpoint}");
     Box::pin(tikv::check_watch(session, &range)).await?;

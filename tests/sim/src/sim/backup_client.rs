@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use backup::{Archive, BackupOptions, Cluster, KeyspaceMatch, PointInTime, Progress, RestoreOptions, Unit};
+use backup::{
+    Archive, BackupOptions, Cluster, ExistingKeys, KeyspaceMatch, PointInTime, Progress, RestoreOptions, Unit,
+};
 pub use backup::{Error, Mode, Selection};
 use bytes::Bytes;
 pub use external_storage::sim::{Faults as StorageFaults, reset as reset_storage, set_faults as set_storage_faults};
@@ -43,19 +45,19 @@ pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result
 /// # Errors
 /// Those of [`backup::restore`]. Any part of the backup may then be ingested, even after the call has returned.
 pub async fn restore(location: &str, allows_non_empty: bool) -> Result<(), Error> {
-    restore_with(location, None, allows_non_empty).await
+    restore_with(location, None, if allows_non_empty { ExistingKeys::Merge } else { ExistingKeys::Refuse }).await
 }
 
 /// Like [`restore`], and rolls the backup forward to `point`.
 pub(super) async fn restore_with(
     location: &str,
     point: Option<&PointInTime>,
-    allows_non_empty: bool,
+    existing_keys: ExistingKeys,
 ) -> Result<(), Error> {
     let options = RestoreOptions {
         selection: Selection::default(),
         keyspace_match: KeyspaceMatch::Name,
-        allows_non_empty,
+        existing_keys,
         allows_unlogged: true,
         bytes_per_second: 0,
         concurrency: executor::with_rng(|prng| prng.one_in(2)).then_some(1),

@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ::client::{Change, Client, Extent, KeyRange, LockPolicy, Region};
-use backup::PointInTime;
 use backup::log::{self, Log};
+use backup::{ExistingKeys, PointInTime};
 use base::Prng;
 use bytes::Bytes;
 use proto::cdcpb::event::Row;
@@ -122,10 +122,10 @@ pub(super) async fn reaches(ts: u64) -> bool {
     false
 }
 
-/// Rolls the backup in `location` forward to `to`, over the present keys. Returns `false` if a gap prevents that.
+/// Rolls the backup in `location` forward to `to`, in place of the present keys. Returns `false` if a gap prevents that.
 pub(super) async fn restore(location: &str, to: u64) -> Result<bool, Error> {
     let point = PointInTime { log: archive(LOCATION).await, to: Some(to), sort_bytes: 2000 };
-    match Box::pin(restore_with(location, Some(&point), true)).await {
+    match Box::pin(restore_with(location, Some(&point), ExistingKeys::Replace)).await {
         Err(Error::Gap { .. }) => {
             base::rare::reached("restore refused across a gap");
             Ok(false)

@@ -60,6 +60,18 @@ impl RawModel {
         self.keys.borrow_mut().entry(key.clone()).or_default().possible().cloned().collect()
     }
 
+    /// Records the deletion with which a restore begins to replace `key`.
+    pub(super) fn record_clearing(&self, key: Bytes, is_done: bool) {
+        let mut keys = self.keys.borrow_mut();
+        let expected = keys.entry(key).or_default();
+        if is_done {
+            expected.current = [None].into();
+        } else {
+            expected.current.insert(None);
+            expected.in_doubt.insert(None, u32::MAX / 2);
+        }
+    }
+
     /// Records the restore of a backup that has one of `saved` for `key`. Up to `late` of its ingests may still arrive.
     pub(super) fn record_restore(&self, key: Bytes, saved: BTreeSet<Value>, is_done: bool, late: u32) {
         let mut keys = self.keys.borrow_mut();

@@ -306,7 +306,7 @@ impl Worker {
         self.read_keys(client, keys).await;
     }
 
-    /// Deletes a range that was backed up earlier, and restores the moment before the deletion.
+    /// Changes or deletes a range that was backed up earlier, and restores the moment before that in place.
     async fn roll_forward(
         &mut self,
         client: &Client,
@@ -321,7 +321,11 @@ impl Worker {
         if !log_backup::reaches(to).await {
             return;
         }
-        self.delete_range(client, range).await;
+        match self.prng.one_in(2) {
+            true => self.delete_range(client, range.clone()).await,
+            false => self.put(client, BATCHED_CALLS).await,
+        }
+        let keys = history.keys.written(range.0..range.1);
         let (hold, restored) = (history.gc_holds.hold(), log_backup::restore(location, to).await);
         match restored {
             Ok(true) => base::rare::reached("raw range restored to a moment"),
@@ -333,6 +337,7 @@ impl Worker {
                     .for_each(|(key, values)| history.keys.record_restore(key, values, false, u32::MAX));
             }
         }
+        keys.iter().for_each(|key| history.keys.record_clearing(key.clone(), restored.is_ok()));
         let late = if restored.is_ok() { 0 } else { u32::MAX };
         saved.into_iter().for_each(|(key, values)| history.keys.record_restore(key, values, restored.is_ok(), late));
         self.read_keys(client, keys).await;

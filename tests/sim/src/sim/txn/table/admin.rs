@@ -120,7 +120,7 @@ impl Table {
         }
     }
 
-    /// Backs the table up, changes it, deletes its rows, and restores a random moment in between.
+    /// Backs the table up, changes it, and restores a random moment in place.
     pub(super) async fn roll_forward(&self, now: u64) {
         let (location, start, end) = (format!("table-{now}"), self.key(0), self.key(ROWS));
         let (keys, mut moments) = (self.keys_in(&start, &end), Vec::new());
@@ -136,7 +136,10 @@ impl Table {
             moments.push(self.timestamp().await);
         }
         let to = moments[self.client.below(4) as usize];
-        self.commit(keys.iter().map(|key| (key.clone(), None)).collect()).await;
+        match self.client.one_in(3) {
+            true => self.commit(keys.iter().map(|key| (key.clone(), None)).collect()).await,
+            false => self.write().await,
+        }
         if !log_backup::reaches(moments[3]).await {
             return;
         }
@@ -147,10 +150,8 @@ impl Table {
         base::rare::reached("table restored to a moment");
         let restored_ts = self.timestamp().await;
         for key in keys {
-            // A row that was absent then stays as it is, unless the log has deleted it.
             let values = self.rows.borrow().at(&key, to);
-            let is_certain = !values.contains(&None);
-            self.rows.borrow_mut().record(key, restored_ts, values, is_certain);
+            self.rows.borrow_mut().record(key, restored_ts, values, true);
         }
         drop(self.scan(restored_ts, None).await);
     }

@@ -1,0 +1,125 @@
+"""A restore that succeeds equals its moment: in place, repeated, and after unusual writes."""
+
+import signal
+import time
+
+import pytest
+from client.backups import (
+    ask,
+    fails,
+    failure_of,
+    random_pairs,
+    raw_read,
+    raw_write,
+    read,
+    running,
+    succeeds,
+    within,
+    write,
+)
+from client.calls import flashback, prepare_flashback, prewrite, put
+from client.ctl import Ctl
+from client.patience import wait_for
+from client.protos import kv
+from test_log_backup import AT_MOMENT, BEFORE, CHANGES, V2, back_up, change, in_keyspace, logged_moment, logging, restore
+
+
+@pytest.fixture(scope="module")
+def cluster(start):
+    with start("moments") as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def v2(start):
+    with start("moments-v2", api_version=kv.V2, config=V2) as cluster:
+        for name in "shop", "neighbour":
+            Ctl(cluster.pd_address)("keyspace", "create", name)
+        yield cluster
+
+
+@pytest.mark.parametrize("mode", ["txn", "raw"])
+def test_a_keyspace_goes_back_to_ever_earlier_moments(v2, tmp_path, mode):
+    names = BEFORE | CHANGES | {b"accident": b"1"}
+
+    def holds(number, pairs):
+        found = read(v2, b"x\0\0%c" % number) if mode == "txn" else raw_read(v2, in_keyspace(mode, number, names))
+        return found == in_keyspace(mode, number, pairs)
+
+    change(v2, 1, dict.fromkeys(names) | BEFORE)
+    change(v2, 2, dict.fromkeys(names))
+    with logging(v2, tmp_path):
+        succeeds(v2, "backup", "--mode", mode, "-s", tmp_path / mode)
+        first = logged_moment(v2)
+        change(v2, 1, CHANGES)
+        second = logged_moment(v2)
+        change(v2, 1, {b"accident": b"1", b"kept": None})
+        change(v2, 2, BEFORE)
+        for moment, pairs in (second, AT_MOMENT), (first, BEFORE):
+            command = *restore(tmp_path, moment, mode), "--keyspace=shop", "--allow-unlogged"
+            assert "--replace" in fails(v2, *command, "--allow-non-empty")
+            succeeds(v2, *command, "--replace")
+            assert holds(1, pairs) and holds(2, BEFORE)
+
+
+def test_nothing_is_replaced_until_all_files_are_checked(cluster, key, tmp_path):
+    write(cluster, {key: b"old"})
+    since = back_up(cluster, tmp_path, key)
+    write(cluster, {key + b"a": b"new"})
+    succeeds(cluster, "backup", "-s", tmp_path / "part", "--since-ts", since, *within(key))
+    assert "needs a full backup" in fails(cluster, "restore", "-s", tmp_path / "part", "--replace")
+    next((tmp_path / "txn").rglob("*.sst")).unlink()
+    assert "is missing" in fails(cluster, "restore", "-s", tmp_path / "txn", "--replace")
+    assert read(cluster, key) == {key: b"old", key + b"a": b"new"}
+
+
+def test_an_interrupted_deletion_continues_only_with_the_flag(cluster, key, tmp_path):
+    write(cluster, {key: b"old"})
+    back_up(cluster, tmp_path, key)
+    later = [put(name, value) for name, value in random_pairs(key + b"-" * 100, 3000, 1).items()]
+    assert ask(cluster, key, prewrite(cluster.timestamps(1), *later, try_one_pc=True)).one_pc_commit_ts
+    command = "restore", "-s", tmp_path / "txn"
+    with running(cluster, *command, "--replace", "--rate-limit=1KiB") as process:
+        wait_for("a deleted key", lambda: key not in read(cluster, key))
+        process.send_signal(signal.SIGINT)
+        assert "interrupted" in failure_of(process)
+    assert "is not empty" in fails(cluster, *command)
+    assert not ask(cluster, key, prewrite(cluster.timestamps(1), put(key + b"locked"), lock_ttl=10**8)).errors
+    succeeds(cluster, *command, "--replace")
+    assert read(cluster, key) == {key: b"old"}
+
+
+def test_a_flashback_below_the_checkpoint_is_logged(cluster, key, tmp_path):
+    write(cluster, {key: b"right"})
+    with logging(cluster, tmp_path):
+        version = back_up(cluster, tmp_path, key)
+        write(cluster, {key: b"mistake"})
+        start, commit_ts = cluster.timestamps(1), logged_moment(cluster)
+        assert not ask(cluster, key, prepare_flashback(version, start, key, key + b"z")).error
+        assert not ask(cluster, key, flashback(version, start, commit_ts, key, key + b"z")).error
+    write(cluster, {key: None})
+    succeeds(cluster, *restore(tmp_path, "latest"))
+    assert read(cluster, key) == {key: b"right"}
+
+
+def test_a_batch_of_several_entries_restores_the_last_value_of_a_key(v2, tmp_path):
+    key = b"r\0\0\0twice"
+    others = [{"key": b"r\0\0\0other%d" % number, "value": bytes(100_000)} for number in range(90)]
+    with logging(v2, tmp_path):
+        succeeds(v2, "backup", "--mode=raw", "-s", tmp_path / "raw")
+        pairs = [{"key": key, "value": b"first"}, *others, {"key": key, "value": b"last"}]
+        assert not ask(v2, key, kv.RawBatchPutRequest(pairs=pairs)).error
+    ask(v2, key, kv.RawDeleteRequest(key=key))
+    succeeds(v2, *restore(tmp_path, "latest", "raw"), *within(key))
+    assert raw_read(v2, [key]) == {key: b"last"}
+
+
+def test_a_raw_write_is_later_than_the_second_before_it(v2):
+    # The subscriptions of earlier tests end meanwhile.
+    time.sleep(1)
+    raw_write(v2, {b"r\0\0\0stamp": b"first"})
+    moment = v2.timestamps(1) + (1 << 18)
+    time.sleep(1)
+    raw_write(v2, {b"r\0\0\0stamp": b"second"})
+    until = v2.timestamps(1)
+    assert "second" in Ctl(v2.pd_address)("watch", f"--from={moment}", f"--until={until}", "stamp", "stamq")
