@@ -22,6 +22,32 @@ pub struct Entry {
     pub size: u64,
 }
 
+/// The files below a directory whose further names lie in a range. The default is all files.
+#[derive(Clone, Debug, Default)]
+pub struct Span {
+    /// Empty, or a name that ends with `/`.
+    pub directory: &'static str,
+    /// The names are above this one.
+    pub after: String,
+    /// The names are below this one, unless it is empty.
+    pub before: String,
+}
+
+impl Span {
+    /// Returns all files below `directory`.
+    pub fn of(directory: &'static str) -> Span {
+        Span { directory, ..Span::default() }
+    }
+
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        name.strip_prefix(self.directory).is_some_and(|rest| *rest > *self.after) && !self.ends_before(name)
+    }
+
+    pub(crate) fn ends_before(&self, name: &str) -> bool {
+        !self.before.is_empty() && name.strip_prefix(self.directory).is_some_and(|rest| *rest >= *self.before)
+    }
+}
+
 /// A relative file name that cannot leave the storage's root.
 #[derive(Clone, Debug)]
 pub(crate) struct Name(String);
@@ -69,9 +95,18 @@ pub(crate) trait Backend: Send + Sync {
 
     fn size(&self, name: &Name) -> Result<u64>;
 
-    fn list(&self) -> Result<Source<Entry>>;
+    /// May list more than `span`.
+    fn list(&self, span: &Span) -> Result<Source<Entry>>;
 
     fn delete(&self, name: &Name) -> Result<()>;
+
+    /// Removes those of the files that exist. Returns `false` if they must be removed one by one.
+    fn delete_batch(&self, _names: &[Name]) -> Result<bool> {
+        Ok(false)
+    }
+
+    /// Makes the next storage that is opened fetch new credentials.
+    fn forget_credentials(&self) {}
 }
 
 /// Returns the contents of `file` in chunks.

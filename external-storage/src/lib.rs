@@ -32,7 +32,7 @@ mod threads;
 mod transfer;
 mod uploader;
 
-pub use backend::Entry;
+pub use backend::{Entry, Span};
 pub use cipher::{Cipher, IV_BYTES, random_iv};
 pub use error::{Error, ErrorKind, Result};
 pub use kms::{KmsConfig, KmsError};

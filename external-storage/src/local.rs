@@ -3,6 +3,7 @@
 //! A file is written under a temporary name, synced and renamed, so it is either whole or absent after a crash. The
 //! root may be a symbolic link, but no link below it is followed.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, ReadDir};
 use std::io::{self, Write};
 use std::ops::Range;
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use crate::backend::{Backend, Entry, Name, Sink, Source, read_chunks};
+use crate::backend::{Backend, Entry, Name, Sink, Source, Span, read_chunks};
 use crate::{Error, Result, random_iv};
 
 /// The suffix of files that are being written.
@@ -88,12 +89,16 @@ impl Backend for Local {
         regular_size(&self.resolve(name)?.symlink_metadata()?)
     }
 
-    fn list(&self) -> Result<Source<Entry>> {
-        let open = match fs::read_dir(&self.root) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            root => vec![(String::new(), root?)],
+    fn list(&self, span: &Span) -> Result<Source<Entry>> {
+        let directory = match span.directory.strip_suffix('/') {
+            Some(name) => self.resolve(&Name::new(name)?)?,
+            None => self.root.clone(),
         };
-        let mut walk = Walk { open };
+        let open = match fs::read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            root => vec![(span.directory.into(), root?)],
+        };
+        let mut walk = Walk { open, span: span.clone() };
         Ok(Box::new(std::iter::from_fn(move || walk.next_file().map_err(Error::from).transpose())))
     }
 
@@ -101,6 +106,20 @@ impl Backend for Local {
         let path = self.resolve(name)?;
         fs::remove_file(&path)?;
         Ok(sync_parent(&path)?)
+    }
+
+    fn delete_batch(&self, names: &[Name]) -> Result<bool> {
+        let mut directories = BTreeSet::new();
+        for name in names {
+            let path = self.resolve(name)?;
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                removed => removed?,
+            }
+            directories.insert(parent(&path).to_owned());
+        }
+        directories.iter().try_for_each(|directory| File::open(directory)?.sync_all())?;
+        Ok(true)
     }
 }
 
@@ -185,6 +204,7 @@ impl Sink for LocalSink {
 struct Walk {
     /// The directories from the root to the current one, each with the prefix of its files' names.
     open: Vec<(String, ReadDir)>,
+    span: Span,
 }
 
 impl Walk {
@@ -195,6 +215,10 @@ impl Walk {
                 continue;
             };
             let name = format!("{prefix}{}", entry.file_name().to_string_lossy());
+            let is_file = || entry.file_type().is_ok_and(|kind| kind.is_file());
+            if self.span.ends_before(&name) || (!self.span.contains(&name) && is_file()) {
+                continue;
+            }
             let metadata = match entry.metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 metadata => metadata?,

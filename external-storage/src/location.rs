@@ -39,6 +39,8 @@ pub fn parse_url(url: &str) -> Result<StorageBackend> {
 /// Unless it has a region, that comes from `AWS_REGION` or `AWS_DEFAULT_REGION`.
 pub fn add_env_credentials(backend: &mut StorageBackend) {
     if let Some(Backend::S3(s3)) = &mut backend.backend {
+        // Opening the storage reports the same error.
+        drop(crate::s3::complete_endpoint(s3, &crate::s3::process_env));
         crate::s3::complete_from_env(s3, &crate::s3::process_env);
     }
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use crate::backend::{Backend, Entry, Name, Sink, Source};
+use crate::backend::{Backend, Entry, Name, Sink, Source, Span};
 use crate::{Error, ErrorKind, Result};
 
 pub(crate) struct Noop;
@@ -34,7 +34,7 @@ impl Backend for Noop {
         Err(not_found())
     }
 
-    fn list(&self) -> Result<Source<Entry>> {
+    fn list(&self, _: &Span) -> Result<Source<Entry>> {
         Ok(Box::new(std::iter::empty()))
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use base::Prng;
 use bytes::Bytes;
 
-use crate::backend::{Backend, Entry, Name, Sink, Source};
+use crate::backend::{Backend, Entry, Name, Sink, Source, Span};
 use crate::{Error, ErrorKind, IV_BYTES, Result};
 
 /// Simulated files are small, and should still take several reads.
@@ -50,6 +50,14 @@ pub fn reset(seed: u64, faults: Faults) {
 /// Before [`reset`].
 pub fn set_faults(faults: Faults) -> Faults {
     with_state(|state| std::mem::replace(&mut state.faults, faults))
+}
+
+/// Gives a test the contents of all files by URL, without delays or failures.
+///
+/// # Panics
+/// Before [`reset`].
+pub fn with_files<T>(call: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> T {
+    with_state(|state| call(&mut state.files))
 }
 
 /// Returns whether the calling task runs in the simulator.
@@ -127,11 +135,14 @@ impl Backend for Directory {
         Ok(self.read(name)?.len() as u64)
     }
 
-    fn list(&self) -> Result<Source<Entry>> {
+    fn list(&self, span: &Span) -> Result<Source<Entry>> {
         let entry = |(url, contents): (&String, &Bytes)| {
             Some(Entry { name: url.strip_prefix(&self.0)?.strip_prefix('/')?.into(), size: contents.len() as u64 })
         };
-        let entries: Vec<Entry> = operate(|files| files.iter().filter_map(entry).collect())?;
+        let first = format!("{}/{}{}", self.0, span.directory, span.after);
+        let is_inside = |entry: &Entry| entry.name.starts_with(span.directory);
+        let entries: Vec<Entry> =
+            operate(|files| files.range(first..).map_while(entry).take_while(is_inside).collect())?;
         Ok(Box::new(entries.into_iter().map(Ok)))
     }
 

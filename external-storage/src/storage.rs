@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use proto::backup::{StorageBackend, storage_backend};
 
-use crate::backend::{Backend, Entry, Name, Sink, Source};
+use crate::backend::{Backend, Entry, Name, Sink, Source, Span};
 use crate::local::Local;
 use crate::noop::Noop;
 use crate::s3::Bucket;
@@ -14,6 +15,8 @@ use crate::{Error, ErrorKind, Result, location, sim};
 
 /// The most entries in a page of a [`Listing`].
 const PAGE_ENTRIES: usize = 1000;
+/// The requests at a time to a server that cannot delete in batches.
+const DELETES_IN_FLIGHT: usize = 16;
 
 /// A directory or a prefix of a bucket. Clones are cheap, and may move to other cores.
 ///
@@ -78,6 +81,7 @@ impl Storage {
                 let why = format!("it is longer than the limit of {bytes_max} bytes");
                 return Err(Error::new(ErrorKind::Corrupt, why).context(&reader.failure));
             }
+            data.reserve_exact((reader.size as usize).saturating_sub(data.len()));
             data.extend_from_slice(&chunk);
         }
         Ok(data.into())
@@ -109,14 +113,35 @@ impl Storage {
 
     /// Lists all files, including those in subdirectories, in no particular order. A missing directory has none.
     pub async fn list(&self) -> Result<Listing> {
+        self.list_in(Span::default()).await
+    }
+
+    /// Lists the files of `span`. With S3, the requests do not depend on the number of other files.
+    pub async fn list_in(&self, span: Span) -> Result<Listing> {
         let (backend, failure) = (self.backend.clone(), format!("cannot list {self}"));
-        let entries = threads::run(move || backend.list().map(|entries| Remote::new(entries.fuse()))).await;
+        let open = move || -> Result<_> {
+            let entries = backend.list(&span)?;
+            let is_wanted =
+                move |entry: &Result<Entry>| entry.as_ref().ok().is_none_or(|entry| span.contains(&entry.name));
+            Ok(Remote::new((Box::new(entries.filter(is_wanted)) as Source<Entry>).fuse()))
+        };
+        let entries = threads::run(open).await;
         Ok(Listing { entries: entries.map_err(|error| error.context(&failure))?, failure })
     }
 
     /// Removes a file if it exists.
     pub async fn delete(&self, name: &str) -> Result<()> {
         if_found(self.call("delete", name, |backend, name| backend.delete(name)).await).map(drop)
+    }
+
+    /// Removes those of the files that exist, in batches if the storage allows.
+    pub async fn delete_all(&self, names: &[&str]) -> Result<()> {
+        let Some(first) = names.first() else { return Ok(()) };
+        let checked = names.iter().map(|name| Name::new(name)).collect::<Result<Vec<_>>>()?;
+        if self.call("delete the files from", first, move |backend, _| backend.delete_batch(&checked)).await? {
+            return Ok(());
+        }
+        stream::iter(names).map(|name| self.delete(name)).buffer_unordered(DELETES_IN_FLIGHT).try_collect().await
     }
 
     /// Runs `call` on a storage thread. `verb` describes it in errors.
@@ -127,7 +152,14 @@ impl Storage {
         call: impl FnOnce(&dyn Backend, &Name) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (backend, checked) = (self.backend.clone(), Name::new(name)?);
-        threads::run(move || call(&*backend, &checked)).await.map_err(|error| error.context(self.failure(verb, name)))
+        let work = move || {
+            call(&*backend, &checked).inspect_err(|error| {
+                if error.kind() != ErrorKind::NotFound {
+                    backend.forget_credentials();
+                }
+            })
+        };
+        threads::run(work).await.map_err(|error| error.context(self.failure(verb, name)))
     }
 
     pub(crate) fn failure(&self, verb: &str, name: &str) -> String {

@@ -36,8 +36,8 @@ pub(super) struct AssumeRole {
 
 #[derive(Default)]
 struct Cache {
-    /// The last credentials, and when they were requested.
-    granted: Option<(Arc<AwsCredential>, Instant)>,
+    /// The last credentials, when they were requested, and how long they last.
+    granted: Option<(Arc<AwsCredential>, Instant, Duration)>,
     /// The last failure, and when it occurred.
     failed: Option<(Error, Instant)>,
 }
@@ -60,6 +60,7 @@ struct Keys {
     access_key_id: String,
     secret_access_key: String,
     session_token: String,
+    expiration: Option<String>,
 }
 
 impl AssumeRole {
@@ -74,7 +75,7 @@ impl AssumeRole {
         AssumeRole { source, transport, endpoint, region, form: form.finish(), cache: Mutex::default() }
     }
 
-    async fn fetch(&self) -> Result<Arc<AwsCredential>> {
+    async fn fetch(&self) -> Result<(Arc<AwsCredential>, Duration)> {
         let mut request = HttpRequest::new(self.form.clone().into());
         *request.method_mut() = Method::POST;
         *request.uri_mut() =
@@ -103,12 +104,16 @@ impl AssumeRole {
     }
 }
 
-fn parse(body: &str) -> Option<Arc<AwsCredential>> {
+fn parse(body: &str) -> Option<(Arc<AwsCredential>, Duration)> {
     let keys = quick_xml::de::from_str::<Response>(body).ok()?.assume_role_result.credentials;
     let [key_id, secret_key, token] =
         [keys.access_key_id, keys.secret_access_key, keys.session_token].map(|text| text.trim().to_owned());
     let fits_headers = key_id.bytes().chain(token.bytes()).all(|byte| byte.is_ascii_graphic());
-    fits_headers.then(|| Arc::new(AwsCredential { key_id, secret_key, token: Some(token) }))
+    let end = keys.expiration.and_then(|text| text.trim().parse::<jiff::Timestamp>().ok());
+    // An end in the past means that a clock is wrong.
+    let left = end.and_then(|end| Duration::try_from(end.duration_since(jiff::Timestamp::now())).ok());
+    let session = left.unwrap_or(SESSION).min(SESSION);
+    fits_headers.then(|| (Arc::new(AwsCredential { key_id, secret_key, token: Some(token) }), session))
 }
 
 #[async_trait::async_trait]
@@ -119,16 +124,17 @@ impl CredentialProvider for AssumeRole {
         let asked_at = Instant::now();
         let cache = &mut *self.cache.lock().await;
         let outcome = match (&cache.granted, &cache.failed) {
-            (Some((keys, at)), _) if at.elapsed() < SESSION / 2 => Ok(keys.clone()),
+            (Some((keys, at, session)), _) if at.elapsed() < *session / 2 => Ok(keys.clone()),
             // The calls that have waited for a failed attempt share it.
             (_, Some((error, at))) if asked_at < *at => Err(error.clone()),
             _ => {
-                let fetched = self.fetch().await.inspect(|keys| cache.granted = Some((keys.clone(), asked_at)));
+                let fetched =
+                    self.fetch().await.map(|(keys, session)| cache.granted.insert((keys, asked_at, session)).0.clone());
                 fetched.inspect_err(|error| cache.failed = Some((error.clone(), Instant::now())))
             }
         };
-        let still_valid = cache.granted.clone().filter(|(_, at)| at.elapsed() < SESSION * 5 / 6);
-        let outcome = outcome.or_else(|error| still_valid.map(|(keys, _)| keys).ok_or(error));
+        let still_valid = cache.granted.clone().filter(|(_, at, session)| at.elapsed() < *session * 5 / 6);
+        let outcome = outcome.or_else(|error| still_valid.map(|(keys, ..)| keys).ok_or(error));
         outcome.map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })
     }
 }

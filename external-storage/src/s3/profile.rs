@@ -18,8 +18,7 @@ const UNSUPPORTED: [&str; 5] =
 
 /// Fills in the keys, role and region that `s3` lacks from its profile. The default profile need not exist.
 pub(super) fn complete(s3: &mut S3, env: Env<'_>) -> Result<()> {
-    let named = Some(s3.profile.clone()).filter(|name| !name.is_empty()).or_else(|| env("AWS_PROFILE"));
-    let name = named.as_deref().unwrap_or(DEFAULT);
+    let name = &name_of(s3, env)[..];
     let mut profile = load(name, env)?;
     if s3.region.is_empty() {
         s3.region = profile.remove("region").unwrap_or_default();
@@ -47,6 +46,19 @@ pub(super) fn complete(s3: &mut S3, env: Env<'_>) -> Result<()> {
         return Err(refused("has no keys"));
     }
     Ok(())
+}
+
+/// Returns the profile's endpoint; empty if it has none. A profile that cannot be used matters only to [`complete`].
+pub(super) fn endpoint(s3: &S3, env: Env<'_>) -> Result<String> {
+    let mut profile = load(&name_of(s3, env), env).unwrap_or_default();
+    if profile.contains_key("services") {
+        return Err(refused("names a section of services, which is not read; give the S3 endpoint in the URL"));
+    }
+    Ok(profile.remove("endpoint_url").unwrap_or_default())
+}
+
+fn name_of(s3: &S3, env: Env<'_>) -> String {
+    Some(s3.profile.clone()).filter(|name| !name.is_empty()).or_else(|| env("AWS_PROFILE")).unwrap_or(DEFAULT.into())
 }
 
 /// Returns the settings of a profile. Those of the credentials file win.
@@ -93,6 +105,26 @@ mod tests {
     const CONFIG: &str = "[profile Role]\nregion = eu-1\nrole_arn = arn:r\nsource_profile = default\n\
         [profile chain]\nrole_arn = arn:c\nsource_profile = Role\n[profile sso]\nsso_session = s\n\
         [profile bare]\nregion = r\n[profile default]\ns3 =\n  region = nested\n";
+
+    #[test]
+    fn the_endpoint_comes_from_the_url_the_variables_or_the_profile() {
+        let config = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&config, "[default]\nendpoint_url = profile\n").expect("written");
+        let (general, specific) = ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3");
+        for (url, set, expected) in [
+            ("", &[][..], "profile"),
+            ("", &[general], general),
+            ("", &[general, specific], specific),
+            ("url", &[specific], "url"),
+        ] {
+            let env = |name: &str| match name {
+                "AWS_CONFIG_FILE" => Some(config.path().display().to_string()),
+                _ => set.contains(&name).then(|| name.to_owned()),
+            };
+            let mut s3 = S3 { endpoint: url.into(), ..S3::default() };
+            assert_eq!(crate::s3::complete_endpoint(&mut s3, &env).map(|()| s3.endpoint), Ok(expected.into()));
+        }
+    }
 
     #[test]
     fn a_profile_gives_keys_and_a_role_or_is_refused() {
