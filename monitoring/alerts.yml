@@ -255,6 +255,13 @@ groups:
         annotations:
           summary: "The log backup keeps failing on {{ $labels.instance }}"
 
+      - alert: BasaltLogBackupGap
+        expr: max by (cluster) (basalt_log_backup_uncovered_gap) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The log backup has a gap that no full backup has followed"
+
       - alert: BasaltGcStopped
         expr: max by (cluster, instance) (basalt_gc_stopped) > 0
         for: 6h

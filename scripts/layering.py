@@ -28,9 +28,9 @@ ALLOWED: dict[str, set[str]] = {
     "engine": {"base", "executor", "encryption", "mvcc"},
     "raftlog": {"base", "executor", "encryption"},
     "pd-client": {"base", "proto", "executor", "net"},
-    "client": {"base", "proto", "executor", "net", "pd-client"},
+    "client": {"base", "proto", "executor", "net", "cdc", "pd-client"},
     "external-storage": {"base", "proto", "executor", "encryption"},
-    "backup-log": {"base", "proto", "mvcc", "external-storage"},
+    "backup-log": {"base", "proto", "mvcc", "cdc", "external-storage"},
     "backup": {
         "base",
         "proto",
@@ -42,7 +42,7 @@ ALLOWED: dict[str, set[str]] = {
         "external-storage",
         "backup-log",
     },
-    "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "engine", "raftlog"},
+    "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "cdc", "engine", "raftlog"},
     "service": {
         "base",
         "proto",
@@ -145,8 +145,10 @@ UNPLANNED = {
         "maintenance/gaps.rs",
         "admin/destroy_range.rs",
         "migration/target.rs",
+        "types/range_deletes.rs",
+        "gc/range_deletes.rs",
     ),
-    ".write_through(": ("state/", "admin/region_size.rs", "maintenance/repair"),
+    ".write_through(": ("state/", "admin/region_size.rs", "maintenance/repair", "gc/range_deletes.rs"),
     "engine.write(": ("state/", "snapshot/install.rs", "migration/target.rs", "driver/"),
 }
 

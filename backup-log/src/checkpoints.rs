@@ -40,6 +40,12 @@ impl Checkpoints {
         self.0.overlapping(bounds(start, end)).map(|(_, ts)| *ts).min().unwrap_or(0)
     }
 
+    /// Returns the first key of `[start, end)` whose checkpoint is `ts`.
+    pub fn first_at(&self, start: &Bytes, end: &Bytes, ts: u64) -> Option<Bytes> {
+        let (range, _) = self.0.overlapping(bounds(start, end)).find(|(_, other)| **other == ts)?;
+        if let Bound::Key(key) = &range.start { Some(key.max(start).clone()) } else { None }
+    }
+
     /// Returns the ranges that have a checkpoint.
     pub fn iter(&self) -> impl Iterator<Item = (Bytes, Bytes, u64)> {
         let key = |bound: &Bound| if let Bound::Key(key) = bound { key.clone() } else { Bytes::new() };

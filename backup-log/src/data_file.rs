@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crc::{CRC_64_XZ, Crc, Table};
 use mvcc::Cf;
 use mvcc::txn::key;
-use proto::backup::{DataFileGroup, DataFileInfo, FileType};
+use proto::backup::{CompressionType, DataFileGroup, DataFileInfo, FileType};
 use proto::cdcpb::event::Row;
 
 use crate::version::row_of;
@@ -20,6 +20,8 @@ static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_XZ);
 pub struct DataFile {
     pub contents: Bytes,
     pub group: DataFileGroup,
+    /// The CRC-32C of each part's stored bytes; empty if unknown. It is much cheaper to check than the SHA-256.
+    pub crcs: Vec<u32>,
 }
 
 /// The parts of a file, by region, table and CF.
@@ -64,14 +66,16 @@ impl DataFile {
 
     fn join(parts: Parts, keys: &Keys) -> Result<DataFile, Error> {
         let (mut contents, mut group) = (Vec::new(), DataFileGroup { min_ts: u64::MAX, ..Default::default() });
+        let mut crcs = Vec::new();
         for (mut info, part) in parts.into_values() {
             info.range_offset = contents.len() as u64;
             contents.extend(pack(part, keys, &mut info)?);
+            crcs.push(crc32c::crc32c(&contents[info.range_offset as usize..]));
             (group.min_ts, group.max_ts) = (group.min_ts.min(info.min_ts), group.max_ts.max(info.max_ts));
             group.data_files_info.push(info);
         }
         group.length = contents.len() as u64;
-        Ok(DataFile { contents: contents.into(), group })
+        Ok(DataFile { contents: contents.into(), group, crcs })
     }
 }
 
@@ -97,12 +101,22 @@ fn describe(info: &mut DataFileInfo, stored_key: Bytes, value: &[u8]) {
 }
 
 /// Checks a file that [`DataFile::build`] has made, and returns its rows. Their values share the memory of their parts.
-pub fn read_rows(DataFile { contents, group }: &DataFile, is_api_v2: bool, keys: &Keys) -> Result<Vec<Row>, Error> {
+pub fn read_rows(
+    DataFile { contents, group, crcs }: &DataFile,
+    is_api_v2: bool,
+    keys: &Keys,
+) -> Result<Vec<Row>, Error> {
     let (mut rows, mut long_values) = (Vec::new(), BTreeMap::new());
-    for info in &group.data_files_info {
+    rows.reserve(group.data_files_info.iter().map(|info| info.number_of_entries as usize).sum());
+    for (number, mut info) in group.data_files_info.iter().cloned().enumerate() {
         let stored = contents.get(info.range_offset as usize..).and_then(|rest| rest.get(..info.range_length as usize));
         let (stored, cf) = stored.zip(Cf::from_name(&info.cf)).ok_or(Error::Altered)?;
-        for entry in Entries(unpack(contents.slice_ref(stored), keys, info)?) {
+        // With a wrong key, the decompression fails.
+        if info.compression_type() == CompressionType::Zstd && crcs.get(number) == Some(&crc32c::crc32c(stored)) {
+            info.sha256.clear();
+            info.file_encryption_info.iter_mut().for_each(|encryption| encryption.checksum.clear());
+        }
+        for entry in Entries(unpack(contents.slice_ref(stored), keys, &info)?) {
             let (stored_key, value) = entry?;
             if cf == Cf::Default && !is_raw_key(is_api_v2, &stored_key) {
                 long_values.insert(stored_key, value);
@@ -116,7 +130,7 @@ pub fn read_rows(DataFile { contents, group }: &DataFile, is_api_v2: bool, keys:
 
 #[cfg(test)]
 mod tests {
-    use proto::backup::{CipherInfo, CompressionType};
+    use proto::backup::CipherInfo;
     use proto::cdcpb::event::row::OpType;
     use proto::encryptionpb::EncryptionMethod;
 
@@ -164,7 +178,11 @@ mod tests {
             flipped[at] ^= 1;
             for contents in [flipped.into(), file.contents.slice(..at)] {
                 assert!(matches!(
-                    read_rows(&DataFile { contents, group: file.group.clone() }, true, &keys(1)),
+                    read_rows(
+                        &DataFile { contents, group: file.group.clone(), crcs: file.crcs.clone() },
+                        true,
+                        &keys(1)
+                    ),
                     Err(Error::Altered)
                 ));
             }

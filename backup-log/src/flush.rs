@@ -2,11 +2,40 @@
 
 use base::TimeStamp;
 use bytes::Bytes;
+use cdc::RangeDelete;
+use prost::Message as _;
 use proto::backup::{DataFileGroup, MetaVersion, Metadata};
 
-use crate::seal;
+use crate::sealed::{FORMAT, FORMAT_WITH_DELETES, seal_as};
 
-const METADATA_DIR: &str = "v1/backupmeta/";
+/// The directory of the metadata files.
+pub const METADATA_DIR: &str = "v1/backupmeta/";
+
+/// The fields of a metadata file that describe its changes.
+#[derive(prost::Message)]
+pub struct Flush {
+    /// The data files.
+    #[prost(message, repeated, tag = "6")]
+    pub file_groups: Vec<DataFileGroup>,
+    /// Only in the log of a native task.
+    #[prost(message, repeated, tag = "1002")]
+    pub range_deletes: Vec<RangeDelete>,
+    /// The highest timestamp in the writer's earlier flushes. Release 0.3.0 does not record it.
+    #[prost(uint64, optional, tag = "1003")]
+    pub earlier_max_ts: Option<u64>,
+    /// The [`crcs`](crate::DataFile::crcs) of all data files, in order. Release 0.3.0 does not record them.
+    #[prost(fixed32, repeated, tag = "1004")]
+    pub crcs: Vec<u32>,
+}
+
+impl Flush {
+    /// Returns the lowest and the highest timestamp that it tells anything about.
+    pub fn period(&self) -> (u64, u64) {
+        let files = self.file_groups.iter().map(|group| (group.min_ts, group.max_ts));
+        let deletes = self.range_deletes.iter().map(|delete| (delete.intact_until.unwrap_or(delete.ts), delete.ts));
+        files.chain(deletes).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or_default()
+    }
+}
 
 /// Ends the names of a flush's files. Timestamps would not be unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,15 +73,17 @@ impl FlushId {
     }
 
     /// Returns the path and the contents of the metadata file. `highest` is for [`MetadataName::max_ts`].
+    ///
+    /// Until the cluster `is_upgraded`, each range delete is also a gap, so that older readers may skip it.
     pub fn metadata(
         self,
         store: u64,
-        resolved_ts: u64,
-        highest: u64,
-        file_groups: Vec<DataFileGroup>,
+        (resolved_ts, highest): (u64, u64),
+        mut flush: Flush,
+        is_upgraded: bool,
     ) -> (String, Bytes) {
-        let min_ts = file_groups.iter().map(|group| group.min_ts).min().unwrap_or(0);
-        let max_ts = file_groups.iter().map(|group| group.max_ts).max().unwrap_or(0);
+        let ((min_ts, max_ts), file_groups) = (flush.period(), std::mem::take(&mut flush.file_groups));
+        let format = if is_upgraded && !flush.range_deletes.is_empty() { FORMAT_WITH_DELETES } else { FORMAT };
         let (path, meta_version) =
             (MetadataName { id: self, min_ts, max_ts: highest }.to_string(), MetaVersion::V2.into());
         let metadata = Metadata {
@@ -64,7 +95,7 @@ impl FlushId {
             meta_version,
             files: Vec::new(),
         };
-        let contents = seal(&path, &metadata);
+        let contents = seal_as(format, &path, [metadata.encode_to_vec(), flush.encode_to_vec()].concat());
         (path, contents)
     }
 }

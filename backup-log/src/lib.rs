@@ -6,16 +6,19 @@
 mod checkpoints;
 mod data_file;
 mod flush;
+mod gaps;
 mod index;
 mod keys;
 mod part;
 mod sealed;
 mod version;
 
+pub use cdc::RangeDelete;
 pub use checkpoints::Checkpoints;
 pub use data_file::{DataFile, read_rows};
-pub use flush::{FlushId, MetadataName};
-pub use index::{Gap, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, TRUNCATION_SUFFIX};
+pub use flush::{Flush, FlushId, METADATA_DIR, MetadataName};
+pub use gaps::{GAPS_DIR, Gap};
+pub use index::{CHECKPOINT_DIR, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, LOCK_NOTICE, TRUNCATION_SUFFIX};
 pub use keys::Keys;
 pub use part::{Entries, PART_BYTES_MAX, pack, unpack};
 pub use sealed::{seal, unseal};

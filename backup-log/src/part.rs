@@ -37,10 +37,11 @@ pub fn unpack(mut part: Bytes, keys: &Keys, info: &DataFileInfo) -> Result<Bytes
         (part, failure) = (keys.decrypt(encryption, part)?, Error::WrongKey);
     }
     if is_compressed(info)? {
-        let mut plain = Vec::new();
-        match zstd::Decoder::with_buffer(&part[..])
-            .and_then(|decoder| decoder.take(PART_BYTES_MAX + 1).read_to_end(&mut plain))
-        {
+        let mut plain = Vec::with_capacity(info.length.min(PART_BYTES_MAX) as usize);
+        // One call needs the right length, which a request may lack, but saves a copy.
+        let at_once = zstd::bulk::Decompressor::new().and_then(|mut all| all.decompress_to_buffer(&part, &mut plain));
+        let streamed = |_| zstd::Decoder::with_buffer(&part[..])?.take(PART_BYTES_MAX + 1).read_to_end(&mut plain);
+        match at_once.or_else(streamed) {
             Ok(length) if length as u64 > PART_BYTES_MAX => {
                 return Err(Error::Unsupported("a part of more than 1 GiB"));
             }

@@ -6,7 +6,9 @@ use prost::Message;
 
 use crate::Error;
 
-const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 1;
+/// Metadata with range deletes, which a reader must not skip.
+pub(crate) const FORMAT_WITH_DELETES: u32 = 2;
 const TRAILER_BYTES: usize = 38;
 
 #[derive(Message)]
@@ -24,8 +26,11 @@ fn digest(path: &str, body: &[u8]) -> Bytes {
 
 /// Returns the contents of the file `path`.
 pub fn seal(path: &str, message: &impl Message) -> Bytes {
-    let mut contents = message.encode_to_vec();
-    contents.extend(Trailer { format: FORMAT, sha256: digest(path, &contents) }.encode_to_vec());
+    seal_as(FORMAT, path, message.encode_to_vec())
+}
+
+pub(crate) fn seal_as(format: u32, path: &str, mut contents: Vec<u8>) -> Bytes {
+    contents.extend(Trailer { format, sha256: digest(path, &contents) }.encode_to_vec());
     contents.into()
 }
 
@@ -33,7 +38,7 @@ pub fn seal(path: &str, message: &impl Message) -> Bytes {
 pub fn unseal<M: Message + Default>(path: &str, contents: &[u8]) -> Result<M, Error> {
     let (body, trailer) = contents.split_last_chunk::<TRAILER_BYTES>().ok_or(Error::Altered)?;
     match Trailer::decode(&trailer[..]).ok().filter(|trailer| trailer.sha256 == digest(path, body)) {
-        Some(Trailer { format: FORMAT, .. }) => M::decode(body).map_err(|_| Error::Altered),
+        Some(Trailer { format: FORMAT | FORMAT_WITH_DELETES, .. }) => M::decode(body).map_err(|_| Error::Altered),
         Some(_) => Err(Error::Unsupported("the log's newer format")),
         None => Err(Error::Altered),
     }

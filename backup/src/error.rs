@@ -1,5 +1,7 @@
 //! Why a backup, a restore or a verification fails.
 
+use client::KeyRange;
+
 use crate::{Mode, Moment};
 
 /// The result of a backup, a restore or a verification.
@@ -49,8 +51,10 @@ pub enum Error {
     WrongKey(&'static str),
     #[error("{0} is not encrypted; omit the encryption key")]
     NotEncrypted(&'static str),
-    #[error("the backup is damaged:{}", .0.iter().map(|damage| format!("\n  {damage}")).collect::<String>())]
+    #[error("the backup is damaged:{}", lines(.0))]
     Damaged(Vec<Damage>),
+    #[error("the log is damaged; {}:{}", rest_of_log(last), lines(damages))]
+    DamagedLog { damages: Vec<Damage>, last: Option<Moment> },
 
     #[error(transparent)]
     Log(#[from] backup_log::Error),
@@ -58,8 +62,8 @@ pub enum Error {
     Temporary(std::io::Error),
     #[error("{to} cannot be restored: this backup and this log cover {first} to {last}")]
     OutsideWindow { to: Moment, first: Moment, last: Moment },
-    #[error("keys in {range} were imported or deleted as a range at {at}, which the log does not hold; {remedy}")]
-    Gap { range: String, at: Moment, remedy: String },
+    #[error("{obstacle}; {remedy}")]
+    Gap { obstacle: Box<Obstacle>, remedy: String },
     #[error("{0} is running, and would miss the restored keys; stop it, or give --allow-unlogged")]
     Unlogged(String),
     #[error("this is a backup of TiDB's tables; restore it with `br restore full`, `db` or `table`")]
@@ -72,8 +76,8 @@ pub enum Error {
     )]
     NotReplaced(String),
     #[error(
-        "the range holds another restore than the base of this incremental backup, so it would not equal the moment; \
-         begin again with the full backup and --replace"
+        "the range may hold other keys than the restored base of this incremental backup, so it would not equal the \
+         moment; begin again with the full backup and --replace"
     )]
     OtherBase,
     #[error(
@@ -83,7 +87,7 @@ pub enum Error {
     NoBase(u64),
     #[error(
         "checksum mismatch in {range}: the backup has {expected}, and the cluster has {found}; stop the clients that \
-         write to the range, delete its keys, and restore again"
+         write to the range, and restore again with --replace, or after deleting its keys"
     )]
     Checksum { range: String, expected: String, found: String },
     #[error(
@@ -104,4 +108,38 @@ pub enum Damage {
     Truncated { name: String, bytes: u64, expected: u64 },
     #[display("{} is altered", name.escape_debug())]
     Altered { name: String },
+}
+
+/// Keys that cannot be restored to the moments between two timestamps, both exclusive.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("keys in {range} {cause}")]
+pub struct Obstacle {
+    /// User keys of the source.
+    pub range: KeyRange,
+    /// The last moment before it, or 0.
+    pub after: u64,
+    /// The first moment after it, or `u64::MAX`.
+    pub until: u64,
+    /// Why.
+    pub cause: Cause,
+}
+
+/// What has happened to the keys of an [`Obstacle`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[allow(missing_docs, reason = "the messages say it all")]
+pub enum Cause {
+    #[display("were imported or deleted as a range at {started}, which the log does not hold")]
+    Gap { started: Moment, finished: Moment },
+    #[display("were deleted as a range at {_0}, before the log had stored all their changes")]
+    EarlyDelete(Moment),
+    #[display("were deleted as a range at {_0}, possibly before the backup had read them")]
+    DeleteDuringBackup(Moment),
+}
+
+fn lines(damages: &[Damage]) -> String {
+    damages.iter().map(|damage| format!("\n  {damage}")).collect()
+}
+
+fn rest_of_log(last: &Option<Moment>) -> String {
+    last.map_or("no moment can be restored".into(), |last| format!("restore to {last} at the latest"))
 }

@@ -4,7 +4,7 @@
 //! ```text
 //!   create/    reserves the place, asks the stores for ranges until none is left, writes `backupmeta`
 //!   restore/   checks the target, splits it, has each piece downloaded and ingested, compares checksums
-//!   log/       starts and stops a log backup; reads and truncates its files
+//!   log/       starts and stops a log backup; reads, verifies and truncates its files
 //!   verify     compares the files with `backupmeta`
 //!   cluster/   PD and the stores: contents, GC, mutual exclusion
 //!   manifest   `backupmeta`
@@ -30,7 +30,7 @@ mod verify;
 pub use archive::Archive;
 pub use cluster::Cluster;
 pub use create::{BackupOptions, back_up};
-pub use error::{Damage, Error, Result};
+pub use error::{Cause, Damage, Error, Obstacle, Result};
 pub use manifest::Summary;
 pub use moment::Moment;
 pub use progress::{Progress, Unit};

@@ -39,9 +39,16 @@ impl FromStr for Moment {
 }
 
 fn parse_time(text: &str) -> Option<u64> {
+    let text = text.to_uppercase();
+    // Go prints the name of the zone after the offset.
+    let has_offset = |(time, zone): &(&str, &str)| {
+        zone.chars().all(char::is_alphabetic)
+            && time.rsplit_once(' ').is_some_and(|(_, last)| last.starts_with(['+', '-']))
+    };
+    let text = text.rsplit_once(' ').filter(has_offset).map_or(&text[..], |(time, _)| time);
     let time = match (text.strip_prefix('@'), text.rsplit_once(' ')) {
         (Some(seconds), _) => jiff::Timestamp::from_second(seconds.parse().ok()?),
-        (_, Some((time, "UTC" | "GMT" | "Z"))) => format!("{}Z", time.trim_end_matches(" +0000")).parse(),
+        (_, Some((time, "UTC" | "GMT" | "Z"))) => format!("{time}Z").parse(),
         (_, Some((time, offset))) if offset.starts_with(['+', '-']) => format!("{time}{offset}").parse(),
         _ => text.parse(),
     };
@@ -61,6 +68,8 @@ mod tests {
             "2030-01-31 09:30:00 +0000 UTC",
             "2030-01-31 17:30:00.000 +0800",
             "2030-01-31 04:30:00 -05:00",
+            "2030-01-31 09:30 utc",
+            "2030-01-31 10:30:00 +0100 CET",
             "@1896082200",
             "497046572236800000\n",
         ] {

@@ -6,6 +6,7 @@
 pub enum Unit {
     Bytes,
     Regions,
+    Flushes,
 }
 
 /// Receives the progress of a backup, a restore or a verification.

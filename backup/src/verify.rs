@@ -15,9 +15,9 @@ pub(crate) const FILES_IN_FLIGHT: usize = 8;
 /// # Errors
 /// [`Error::Damaged`] names every file that differs.
 pub async fn verify(archive: &Archive, progress: &dyn Progress) -> Result<Summary> {
-    let Manifest { meta, .. } = Manifest::load(archive).await?;
+    let Manifest { meta, period, .. } = Manifest::load(archive).await?;
     verify_files(archive, meta.files.iter().collect(), progress).await?;
-    Ok(Summary::of(&meta, &meta.files))
+    Ok(Summary { log_since_ts: period.log_since(&meta), ..Summary::of(&meta, &meta.files) })
 }
 
 pub(crate) async fn verify_files(archive: &Archive, files: Vec<&File>, progress: &dyn Progress) -> Result<()> {

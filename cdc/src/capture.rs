@@ -10,8 +10,9 @@ use mvcc::txn::{KeyLocks, LockKind, Reader, TimeStamp, WriteRecord, key};
 use mvcc::{Cf, Modify, ReadError, ReadView};
 use proto::cdcpb::event::{LogType, Row};
 
+use crate::RangeDelete;
 use crate::locks::{LockTracker, TrackedLock};
-use crate::rows::{Rows, Selection, bare_row, commit_row, op_type, push_committed, raw_row, value_at};
+use crate::rows::{Rows, Selection, at_key, bare_row, commit_row, op_type, push_committed, raw_row, value_at};
 
 /// Keeps each key's last put of a raw batch under API V2. They share a timestamp, so only that one is stored.
 pub fn last_puts(mut changes: Vec<Modify>) -> Vec<Modify> {
@@ -28,6 +29,10 @@ pub struct Capture {
     pub(crate) selection: Selection,
     locks: LockTracker,
     pending: VecDeque<Modify>,
+    /// The range deletes among the pending changes.
+    range_deletes: Vec<RangeDelete>,
+    /// The oldest lock that those have removed. Its transaction may have committed.
+    destroyed_lock: Option<TimeStamp>,
     /// The last pair of the default CF. A command writes a long value just before its lock or record.
     long_value: Option<(Bytes, Bytes)>,
 }
@@ -46,6 +51,13 @@ impl Capture {
         self.pending.extend(changes);
     }
 
+    /// Queues range deletes, whose rows follow those of all changes that are pushed before the next step.
+    pub fn push_range_deletes(&mut self, deletes: impl Iterator<Item = RangeDelete>) {
+        let Selection { start, end, extras, .. } = &self.selection;
+        self.range_deletes
+            .extend(deletes.filter_map(|delete| delete.within(start, end)).filter(|_| extras.range_deletes));
+    }
+
     /// Returns whether all queued changes have their rows.
     pub fn is_idle(&self) -> bool {
         self.pending.is_empty()
@@ -61,36 +73,58 @@ impl Capture {
         self.locks.bytes()
     }
 
-    /// Converts about `bytes` of the queued changes. `view` must contain them, and may contain later ones.
+    /// Converts about `bytes` of the queued changes. `view` must have what their commands have read.
     pub fn step(&mut self, view: &impl ReadView, resolved: TimeStamp, bytes: usize) -> Result<Rows, ReadError> {
-        let (mut out, is_raw) = (Rows::default(), self.selection.is_raw);
+        let mut out = Rows::default();
         // A feed has promised that no version up to `resolved` follows. A log needs it for later moments.
-        let resolved = if self.selection.is_log { TimeStamp::ZERO } else { resolved };
+        let floor = if self.selection.is_log { TimeStamp::ZERO } else { resolved };
         while out.bytes < bytes
             && let Some(change) = self.pending.pop_front()
         {
             out.count(0);
             match change {
-                Modify::Put { key, .. } if !self.selection.has_key(&key) => {}
-                Modify::Put { cf: Cf::Default, key, value } if is_raw => match key::split(&key)? {
-                    (encoded, ts) if ts > resolved => out.push(raw_row(encoded, ts, value)?),
-                    _ => out.late_versions += 1,
-                },
-                _ if is_raw => {}
-                Modify::Put { cf: Cf::Default, key, value } => self.long_value = Some((key, value)),
-                Modify::Put { cf: Cf::Lock, key, value } => self.on_lock(view, &key, &value, &mut out)?,
-                Modify::Put { cf: Cf::Write, key, value } => self.on_record(view, &key, &value, resolved, &mut out)?,
+                Modify::Put { cf, key, value } if self.selection.has_key(&key) => {
+                    self.on_put(view, (cf, &key, value), floor, &mut out).map_err(|error| at_key(error, cf, &key))?;
+                }
                 Modify::Delete { cf: Cf::Lock, key } => self.roll_back(&key, &mut out)?,
                 Modify::DeleteRange { cf: Cf::Lock, start, end } => {
-                    self.locks.keys_in(&start, &end).iter().try_for_each(|key| self.roll_back(key, &mut out))?;
+                    for key in self.locks.keys_in(&start, &end) {
+                        let start_ts = self.locks.get(&key).map(|lock| lock.start_ts);
+                        self.destroyed_lock = self.destroyed_lock.into_iter().chain(start_ts).min();
+                        self.roll_back(&key, &mut out)?;
+                    }
                 }
                 _ => {}
             }
         }
         if self.is_idle() {
+            let unread_after = self.destroyed_lock.take().map(|start_ts| start_ts.max(resolved).0);
+            for delete in std::mem::take(&mut self.range_deletes) {
+                out.push(RangeDelete { intact_until: delete.intact_until.or(unread_after), ..delete }.to_row());
+            }
             (self.pending, self.long_value) = Default::default();
         }
         Ok(out)
+    }
+
+    fn on_put(
+        &mut self,
+        view: &impl ReadView,
+        (cf, stored_key, value): (Cf, &Bytes, Bytes),
+        resolved: TimeStamp,
+        out: &mut Rows,
+    ) -> Result<(), ReadError> {
+        match (cf, self.selection.is_raw) {
+            (Cf::Default, true) => match key::split(stored_key)? {
+                (encoded, ts) if ts > resolved => out.push(raw_row(encoded, ts, value)?),
+                _ => out.late_versions += 1,
+            },
+            (Cf::Default, false) => self.long_value = Some((stored_key.clone(), value)),
+            (Cf::Lock, false) => self.on_lock(view, stored_key, &value, out)?,
+            (Cf::Write, false) => self.on_record(view, stored_key, &value, resolved, out)?,
+            _ => {}
+        }
+        Ok(())
     }
 
     pub(crate) fn on_lock(
@@ -224,6 +258,20 @@ mod tests {
     fn a_record_without_a_lock_has_a_row_unless_it_is_rewritten_or_late() {
         let changes = vec![value("a"), record(16, None), unlock(), record(16, Some(TimeStamp::ZERO)), record(15, None)];
         assert_eq!(rows_of(changes), ["Committed old>a"]);
+    }
+
+    #[test]
+    fn a_range_delete_names_the_commits_that_its_locks_may_have_had() {
+        for (mut changes, intact_until) in [(Vec::new(), None), (vec![lock(0)], Some(START.0))] {
+            let extras = crate::Extras { range_deletes: true, imports: false };
+            let mut capture = Capture::new(Selection { end: "m".into(), is_log: true, extras, ..Selection::default() });
+            changes.push(Modify::DeleteRange { cf: Cf::Lock, start: Bytes::new(), end: Bytes::new() });
+            capture.push(changes);
+            capture.push_range_deletes([RangeDelete { ts: 30, ..Default::default() }].into_iter());
+            let rows = capture.step(&Store::default(), TimeStamp(5), 1000).expect("readable").rows;
+            let expected = RangeDelete { end: "m".into(), ts: 30, intact_until, ..Default::default() };
+            assert_eq!(rows, [expected.to_row()]);
+        }
     }
 
     #[test]

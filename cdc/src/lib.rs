@@ -5,9 +5,13 @@
 
 mod capture;
 mod locks;
+mod lookups;
+mod range_delete;
 mod rows;
 mod scan;
 
 pub use capture::{Capture, last_puts};
-pub use rows::{Rows, Selection};
+pub use mvcc::backup::first_key_from;
+pub use range_delete::RangeDelete;
+pub use rows::{Extras, Rows, Selection};
 pub use scan::IncrementalScan;

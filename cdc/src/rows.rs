@@ -1,5 +1,6 @@
 //! Which keys a subscription wants, and their rows.
 
+use base::redact::Quoted;
 use bytes::Bytes;
 use mvcc::raw::RawMode;
 use mvcc::txn::{Reader, TimeStamp, WriteKind, WriteRecord, key};
@@ -24,8 +25,27 @@ pub struct Selection {
     pub is_raw: bool,
     /// Leaves out the transactions that TiCDC has replicated into this cluster.
     pub filters_loop: bool,
-    /// For a log backup: one COMMITTED row for each commit of any source, and no old values.
+    /// For a log backup: one COMMITTED row for each commit, and no old values.
     pub is_log: bool,
+    /// What TiKV would not send.
+    pub extras: Extras,
+}
+
+/// The changes that only Basalt's own subscribers get. A stream asks for them in headers, which TiKV ignores.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Extras {
+    /// Each [`RangeDelete`](crate::RangeDelete).
+    pub range_deletes: bool,
+    /// The commits that are marked as imported. A stream that asks only whether anything has changed sets it, and also gets
+    /// a delete of its whole range if `UnsafeDestroyRange` has removed a part since the checkpoint.
+    pub imports: bool,
+}
+
+impl Extras {
+    /// The header for [`range_deletes`](Self::range_deletes).
+    pub const RANGE_DELETES: &str = "basalt-range-deletes";
+    /// The header for [`imports`](Self::imports).
+    pub const IMPORTS: &str = "basalt-imports";
 }
 
 impl Selection {
@@ -34,7 +54,7 @@ impl Selection {
     }
 
     pub(crate) fn has_source(&self, txn_source: u64) -> bool {
-        self.is_log || txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
+        self.extras.imports || txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
     }
 }
 
@@ -59,6 +79,16 @@ impl Rows {
     pub(crate) fn push(&mut self, row: Row) {
         self.count(row.key.len() + row.value.len() + row.old_value.len());
         self.rows.push(row);
+    }
+}
+
+/// Adds the entry that could not be read to an error.
+pub(crate) fn at_key(error: ReadError, cf: Cf, stored_key: &[u8]) -> ReadError {
+    match error {
+        ReadError::Failed(cause) => {
+            ReadError::Failed(format!("{cause}, at the stored key {} of the {} CF", Quoted(stored_key), cf.name()))
+        }
+        other => other,
     }
 }
 

@@ -6,7 +6,8 @@ use mvcc::{Cf, Cursor as _, ReadError, ReadView};
 use proto::cdcpb::event::{LogType, Row};
 
 use crate::Capture;
-use crate::rows::{Rows, Selection, push_committed, raw_row};
+use crate::lookups::{Cursors, Lookups};
+use crate::rows::{Rows, Selection, at_key, push_committed, raw_row};
 
 /// Stored keys, with a `None` for each entry that was read in vain.
 type Candidates = Box<dyn Iterator<Item = Result<Option<Bytes>, ReadError>> + Send>;
@@ -19,6 +20,7 @@ pub struct IncrementalScan<V: ReadView> {
     cf: Option<Cf>,
     cursor: Option<V::Cursor>,
     candidates: Option<Candidates>,
+    lookups: Cursors<V::Cursor>,
 }
 
 impl<V: ReadView> IncrementalScan<V> {
@@ -30,6 +32,7 @@ impl<V: ReadView> IncrementalScan<V> {
             cf: Some(if selection.is_raw { Cf::Default } else { Cf::Lock }),
             cursor: None,
             candidates: None,
+            lookups: Cursors::default(),
         }
     }
 
@@ -54,12 +57,18 @@ impl<V: ReadView> IncrementalScan<V> {
         let mut out = Rows::default();
         while let Some(cf) = self.cf.filter(|_| out.bytes < bytes) {
             match self.next_entry(cf, &capture.selection, &mut out)? {
-                Some(Some((key, stored))) if cf == Cf::Lock => capture.on_lock(&self.view, &key, &stored, &mut out)?,
-                Some(Some((key, stored))) => self.on_version(&capture.selection, &key, stored, &mut out)?,
+                Some(Some((key, stored))) => {
+                    let view = Lookups::new(&self.view, &mut self.lookups);
+                    let converted = match cf {
+                        Cf::Lock => capture.on_lock(&view, &key, &stored, &mut out),
+                        _ => on_version(&view, &capture.selection, &key, stored, &mut out),
+                    };
+                    converted.map_err(|error| at_key(error, cf, &key))?;
+                }
                 Some(None) => {}
                 None if cf == Cf::Lock => (self.cf, self.cursor) = (Some(Cf::Write), None),
                 None => {
-                    (self.cf, self.cursor, self.candidates) = (None, None, None);
+                    (self.cf, self.cursor, self.candidates, self.lookups) = Default::default();
                     if !capture.selection.is_log {
                         out.push(Row { r#type: LogType::Initialized.into(), ..Row::default() });
                     }
@@ -80,7 +89,7 @@ impl<V: ReadView> IncrementalScan<V> {
             out.count(0);
             return match candidates.next().transpose()? {
                 Some(Some(key)) if selection.has_key(&key) => {
-                    Ok(Some(self.view.get(cf, &key)?.map(|stored| (key, stored))))
+                    Ok(Some(Lookups::new(&self.view, &mut self.lookups).get(cf, &key)?.map(|stored| (key, stored))))
                 }
                 other => Ok(other.map(|_| None)),
             };
@@ -96,23 +105,23 @@ impl<V: ReadView> IncrementalScan<V> {
                 .then(|| (Bytes::copy_from_slice(stored_key), Bytes::copy_from_slice(stored)))
         })
     }
+}
 
-    fn on_version(
-        &self,
-        selection: &Selection,
-        stored_key: &[u8],
-        stored: Bytes,
-        out: &mut Rows,
-    ) -> Result<(), ReadError> {
-        let (encoded, ts) = key::split(stored_key)?;
-        if selection.is_raw {
-            out.push(raw_row(encoded, ts, stored)?);
-            return Ok(());
-        }
-        let record = WriteRecord::decode(&stored)?;
-        if record.kind.is_data() && selection.has_source(record.txn_source) {
-            push_committed(&self.view, selection, (encoded, ts), &record, out)?;
-        }
-        Ok(())
+fn on_version(
+    view: &impl ReadView,
+    selection: &Selection,
+    stored_key: &[u8],
+    stored: Bytes,
+    out: &mut Rows,
+) -> Result<(), ReadError> {
+    let (encoded, ts) = key::split(stored_key)?;
+    if selection.is_raw {
+        out.push(raw_row(encoded, ts, stored)?);
+        return Ok(());
     }
+    let record = WriteRecord::decode(&stored)?;
+    if record.kind.is_data() && selection.has_source(record.txn_source) {
+        push_committed(view, selection, (encoded, ts), &record, out)?;
+    }
+    Ok(())
 }

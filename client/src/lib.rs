@@ -13,8 +13,9 @@ mod range;
 mod retry;
 mod routing;
 
+pub use cdc::Extras;
 pub use failure::{Attempt, Error, Failure, check};
-pub use feed::{Change, ChangeFeed, FeedOptions};
+pub use feed::{Change, ChangeFeed, DeletedRange, FeedOptions};
 pub use locks::{Extent, LockPolicy, Resolution, describe_key_error};
 pub use range::KeyRange;
 pub use retry::{Backoff, UNKNOWN_FAILURES_MAX, Walk};

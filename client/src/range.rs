@@ -67,6 +67,12 @@ impl KeyRange {
         KeyRange { start: encode(&self.start), end: encode(&self.end) }
     }
 
+    /// Returns the keys whose encodings lie in this range, if any. The bounds need not be encoded keys.
+    pub fn user_keys(&self) -> Option<KeyRange> {
+        let [start, end] = [&self.start, &self.end].map(|bound| Bytes::from(cdc::first_key_from(bound)));
+        (self.end.is_empty() || start < end).then_some(KeyRange { start, end })
+    }
+
     /// Reverses [`encode`](Self::encode). Returns `None` if a bound is not exactly one memcomparable key.
     pub fn decode(&self) -> Option<KeyRange> {
         let decode = |key: &Bytes| match decode_memcomparable(key) {

@@ -30,7 +30,7 @@ pub use differences::{Difference, ReplicaHash};
 pub use error::PdClientError;
 pub use gc_keys::{GcKey, GcKeyKind};
 pub use heartbeat::PdEvent;
-pub use log_task::LogTask;
+pub use log_task::{LogReport, LogTask};
 pub use members::PdOptions;
 pub use notices::Notice;
 pub use proto::Watermarks;

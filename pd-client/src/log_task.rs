@@ -7,7 +7,7 @@ use std::time::Duration;
 use base::TimeStamp;
 use bytes::Bytes;
 use prost::Message as _;
-use proto::backup::{StreamBackupError, StreamBackupTaskInfo};
+use proto::backup::{StorageBackend, StreamBackupError, StreamBackupTaskInfo};
 use proto::mvccpb::KeyValue;
 use proto::rpc::{Code, Status};
 
@@ -16,6 +16,9 @@ use crate::{Notice, PdClient, PdClientError};
 
 /// The prefix of what the nodes record for the index of a native task.
 const RECORDS: &str = "/basalt/log-backup/";
+/// The kind of key whose value replaces the task's storage. The task's own key must keep its revision.
+const STORAGE: &str = "basalt-storage";
+const REPORTS: [LogReport; 3] = [LogReport::Error, LogReport::Delay, LogReport::Gap];
 /// How long GC stays held back after the last renewal, as while the task is paused.
 const HOLD_SECONDS: i64 = 86_400;
 /// TiKV's default flush interval.
@@ -26,6 +29,27 @@ const USUAL_INTERVAL: Duration = Duration::from_secs(180);
 struct Extension {
     #[prost(uint64, tag = "1000")]
     flush_interval_ms: u64,
+}
+
+/// What a store reports about a task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LogReport {
+    /// Its work fails.
+    Error,
+    /// The checkpoint waits for something else.
+    Delay,
+    /// No backup has followed a gap. Store 0 stands for the advancer.
+    Gap,
+}
+
+impl LogReport {
+    fn kind(self) -> &'static str {
+        match self {
+            LogReport::Error => "last-error",
+            LogReport::Delay => "basalt-delay",
+            LogReport::Gap => "basalt-gap",
+        }
+    }
 }
 
 /// A log backup task. It has no `Debug`, because it holds secrets.
@@ -45,8 +69,8 @@ pub struct LogTask {
     pub checkpoint: u64,
     /// The highest global checkpoint that the storage records; 0 if none.
     pub stored_checkpoint: u64,
-    /// The last error of each store that has one.
-    pub errors: Vec<StreamBackupError>,
+    /// The last report of each kind and store.
+    pub reports: Vec<(LogReport, StreamBackupError)>,
 }
 
 fn timestamp(value: &[u8]) -> u64 {
@@ -71,6 +95,12 @@ impl LogTask {
         };
         let highest = |prefix| below(prefix).map(|(_, pair)| timestamp(&pair.value)).max().unwrap_or(0);
         let interval_ms = Extension::decode(&stored.value[..]).unwrap_or_default().flush_interval_ms;
+        let updates = below(task.key(STORAGE, "/")).filter(|(_, pair)| pair.mod_revision > stored.mod_revision);
+        let storage = updates.flat_map(|(_, pair)| StorageBackend::decode(&pair.value[..])).next();
+        let reports = REPORTS.into_iter().flat_map(|kind| {
+            let pairs = below(task.key(kind.kind(), "/")).filter(|(_, pair)| pair.mod_revision > stored.mod_revision);
+            pairs.flat_map(move |(_, pair)| StreamBackupError::decode(&pair.value[..]).map(|report| (kind, report)))
+        });
         Some(LogTask {
             revision: stored.mod_revision,
             flush_interval: (interval_ms > 0).then(|| Duration::from_millis(interval_ms)),
@@ -78,10 +108,8 @@ impl LogTask {
             is_paused: below(task.key("pause", "")).any(|(rest, _)| rest.is_empty()),
             checkpoint: highest(task.key("checkpoint", "/central_global")).max(task.info.start_ts),
             stored_checkpoint: highest(task.key("storage-checkpoint", "/")),
-            errors: below(task.key("last-error", "/"))
-                .flat_map(|(_, pair)| StreamBackupError::decode(&pair.value[..]))
-                .collect(),
-            info: task.info,
+            reports: reports.collect(),
+            info: StreamBackupTaskInfo { storage: storage.or(task.info.storage), ..task.info },
         })
     }
 
@@ -102,8 +130,24 @@ impl LogTask {
 
     /// Describes the errors that the checkpoint has not passed. A store that is gone cannot remove its own.
     pub fn failures(&self) -> Vec<String> {
-        let current = self.errors.iter().filter(|error| error.happen_at >= TimeStamp(self.stored_checkpoint).millis());
-        current.map(|error| format!("store {}: {}", error.store_id, error.error_message)).collect()
+        self.current(LogReport::Error)
+            .map(|error| format!("store {}: {}", error.store_id, error.error_message))
+            .collect()
+    }
+
+    /// Describes what the checkpoint waits for.
+    pub fn delays(&self) -> Vec<String> {
+        self.current(LogReport::Delay).map(|delay| delay.error_message.clone()).collect()
+    }
+
+    /// Describes a gap that no backup has followed.
+    pub fn uncovered_gap(&self) -> Option<&str> {
+        self.reports.iter().find(|(kind, _)| *kind == LogReport::Gap).map(|(_, gap)| &gap.error_message[..])
+    }
+
+    fn current(&self, wanted: LogReport) -> impl Iterator<Item = &StreamBackupError> {
+        let reports = self.reports.iter().filter(move |(kind, _)| *kind == wanted).map(|(_, report)| report);
+        reports.filter(|report| report.happen_at >= TimeStamp(self.stored_checkpoint).millis())
     }
 
     /// Returns what is wrong with the task.
@@ -111,6 +155,10 @@ impl LogTask {
         let (name, lag) = (format!("log backup {:?}", self.info.name), self.lag(now_ms));
         let describe = |failure| Notice::problem("log-backup-fails", format!("{name} fails on {failure}"));
         let mut notices: Vec<Notice> = self.failures().into_iter().map(describe).collect();
+        notices.extend(self.uncovered_gap().map(|gap| Notice::problem("log-backup-gap", format!("{name} has {gap}"))));
+        notices.extend(
+            self.delays().iter().map(|cause| Notice::warning("log-backup-waits", format!("{name} waits: {cause}"))),
+        );
         if self.is_paused {
             notices.push(Notice::warning(
                 "log-backup-paused",
@@ -157,7 +205,9 @@ impl PdClient {
     /// Removes a task if it still exists.
     pub async fn remove_log_task(&self, task: &LogTask) -> Result<(), PdClientError> {
         let keys = ["info", "pause"].map(|kind| change(&task.key(kind, ""), None));
-        let prefixes = ["ranges", "checkpoint", "storage-checkpoint", "last-error"]
+        let prefixes = ["ranges", "checkpoint", "storage-checkpoint", STORAGE]
+            .into_iter()
+            .chain(REPORTS.map(LogReport::kind))
             .map(|kind| delete_prefix(&task.path(kind, "/")));
         let changes = keys.into_iter().chain(prefixes).chain([delete_prefix(RECORDS)]);
         self.etcd_txn(vec![is_unchanged(&task.key("info", ""), task.revision)], changes.collect()).await.map(drop)
@@ -172,16 +222,22 @@ impl PdClient {
         self.update_log_key(task, key, |value| timestamp(value).max(ts).to_be_bytes().into()).await
     }
 
-    /// Sets or removes the last error of a store.
-    pub async fn set_log_error(
+    /// Gives a task new settings for its storage, such as credentials.
+    pub async fn set_log_storage(&self, task: &LogTask, storage: &StorageBackend) -> Result<(), PdClientError> {
+        self.update_log_key(task, task.key(STORAGE, "/"), |_| storage.encode_to_vec()).await
+    }
+
+    /// Sets or removes a report of a store.
+    pub async fn set_log_report(
         &self,
         task: &LogTask,
+        report: LogReport,
         store_id: u64,
         message: Option<String>,
     ) -> Result<(), PdClientError> {
         let (happen_at, error_code) = (executor::unix_time().millis(), "KV:LogBackup:Other".into());
         let error = message.map(|error_message| StreamBackupError { happen_at, error_code, error_message, store_id });
-        let change = change(&task.key("last-error", &format!("/{store_id}")), error.as_ref().map(proto::rpc::encode));
+        let change = change(&task.key(report.kind(), &format!("/{store_id}")), error.as_ref().map(proto::rpc::encode));
         self.etcd_txn(vec![is_unchanged(&task.key("info", ""), task.revision)], vec![change]).await.map(drop)
     }
 

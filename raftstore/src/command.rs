@@ -31,6 +31,8 @@ mod field {
     pub(super) const KEY: u32 = 2;
     pub(super) const VALUE_OR_END: u32 = 3;
     pub(super) const NOTIFY_ONLY: u32 = 4;
+    // Basalt's extension of DeleteRangeRequest
+    pub(super) const TS: u32 = 1000;
 }
 
 /// The fields of a `PutRequest`, `DeleteRequest` or `DeleteRangeRequest`.
@@ -40,6 +42,7 @@ struct Body<'a> {
     key: &'a [u8],
     value_or_end: &'a [u8],
     notify_only: bool,
+    ts: u64,
 }
 
 /// A CF that a write may name. On the wire, `default` is the empty string.
@@ -87,6 +90,8 @@ pub enum WriteOp<B = Bytes> {
         end: B,
         /// Only notifies observers and deletes no data.
         notify_only: bool,
+        /// The place in the order of commits, on the last operation of a request; otherwise 0.
+        ts: u64,
     },
 }
 
@@ -96,9 +101,13 @@ impl<B: AsRef<[u8]>> WriteOp<B> {
         match self {
             WriteOp::Put { cf, key, value } => WriteOp::Put { cf: *cf, key: key.as_ref(), value: value.as_ref() },
             WriteOp::Delete { cf, key } => WriteOp::Delete { cf: *cf, key: key.as_ref() },
-            WriteOp::DeleteRange { cf, start, end, notify_only } => {
-                WriteOp::DeleteRange { cf: *cf, start: start.as_ref(), end: end.as_ref(), notify_only: *notify_only }
-            }
+            WriteOp::DeleteRange { cf, start, end, notify_only, ts } => WriteOp::DeleteRange {
+                cf: *cf,
+                start: start.as_ref(),
+                end: end.as_ref(),
+                notify_only: *notify_only,
+                ts: *ts,
+            },
         }
     }
 }

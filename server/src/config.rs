@@ -86,7 +86,10 @@ pub trait ConfigSource: std::fmt::Debug + Send + Sync {
     fn latency_target(&self) -> std::time::Duration;
     /// Returns the current `basalt.slow-request-threshold`.
     fn slow_request_threshold(&self) -> std::time::Duration;
-
+    /// Returns the current `cdc.min-ts-interval`.
+    fn cdc_interval(&self) -> std::time::Duration;
+    /// Returns the current `log-backup.max-flush-interval`.
+    fn log_flush_interval(&self) -> std::time::Duration;
     /// Returns the current `gc.ratio-threshold`.
     fn gc_ratio(&self) -> f64;
 }

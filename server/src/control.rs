@@ -17,7 +17,7 @@ use crate::coordinator::regions::{
 };
 use crate::coordinator::stale_peer::check_stale_peer;
 use crate::error::{NodeError, pd_error};
-use crate::log_backup::{gaps, service};
+use crate::log_backup::{gaps, service, urgent};
 
 /// Handles a control message that is addressed to the coordinator.
 pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage) {
@@ -46,6 +46,9 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
         CoordinatorMessage::FlushLog { reply } => respond(reply, service::flush(coordinator.clone())),
         CoordinatorMessage::OpenGap { start, end, reply } => {
             respond(reply, gaps::open(coordinator.clone(), start, end))
+        }
+        CoordinatorMessage::CheckpointLog { start, end, reply } => {
+            respond(reply, urgent::checkpoint(coordinator.clone(), start, end))
         }
         CoordinatorMessage::CloseGap { id, has_effect, reply } => {
             respond(reply, gaps::close(coordinator.clone(), id, has_effect))

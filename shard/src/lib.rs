@@ -89,10 +89,11 @@ pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailu
 pub use types::injected_bug::InjectedBug;
 pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
-pub use types::log_backup::LogBackupConfig;
+pub use types::log_backup::{GapSwitch, LogBackupConfig};
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::overload::OverloadGauge;
+pub use types::range_deletes::range_deletes_after;
 pub use types::records::{
     ApplyHashRecord, ApplyingRecord, HorizonPart, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY,
     ShardState, SplitRecord,

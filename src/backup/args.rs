@@ -17,7 +17,8 @@ use crate::security::SecurityArgs;
 
 /// More than any key file has. A longer file, or a device, is not read to its end.
 const KEY_FILE_BYTES_MAX: u64 = 1024;
-const SORT_BYTES: usize = 256 << 20;
+const SORT_BYTES: usize = 128 << 20;
+const RESUME_TIME: Duration = Duration::from_secs(3600);
 
 /// The arguments of `basalt backup`.
 #[derive(clap::Args)]
@@ -54,11 +55,24 @@ pub struct BackupArgs {
 
 #[derive(clap::Subcommand)]
 pub(super) enum BackupCommand {
-    /// Check that a backup is finished, and that none of its files is missing, truncated or altered.
-    Verify(StorageArgs),
+    /// Check that a backup is finished, and that none of its files is missing, truncated or altered. With a log,
+    /// also print the moments that can be restored.
+    Verify(VerifyArgs),
     /// Back up every change continuously, so that `basalt restore --to` can restore any moment.
     #[command(subcommand)]
     Log(Box<super::log::LogCommand>),
+}
+
+#[derive(clap::Args)]
+pub(super) struct VerifyArgs {
+    #[command(flatten)]
+    pub(super) storage: StorageArgs,
+    /// Place of a log backup that continues the backup. To check a log by itself, give it as --storage.
+    #[arg(long, value_name = "URL")]
+    pub(super) log: Option<String>,
+    /// File with the AES key of the log, if that differs from the key of the backup.
+    #[arg(long, value_name = "FILE", requires = "log")]
+    pub(super) log_encryption_key_file: Option<PathBuf>,
 }
 
 /// The arguments of `basalt restore`.
@@ -92,6 +106,9 @@ pub struct RestoreArgs {
     /// Roll the backup forward to this moment: a time like 2030-01-31T09:30:00Z, a timestamp, or `latest`.
     #[arg(long, value_name = "TIME", requires = "log")]
     to: Option<String>,
+    /// Leave the keys alone that the log cannot restore to that moment, list their ranges, and restore all others.
+    #[arg(long, requires = "log")]
+    skip_gaps: bool,
     /// Bytes per second that each node may download; 0 is unlimited.
     #[arg(long, value_name = "SIZE", default_value = "0", value_parser = parse_rate)]
     rate_limit: u64,
@@ -160,11 +177,14 @@ impl RestoreArgs {
         let (Some(url), Some(to)) = (&self.log, &self.to) else { return Ok(None) };
         let to =
             (to != "latest").then(|| to.parse::<Moment>()).transpose().map_err(|why| anyhow!("invalid --to: {why}"))?;
-        let log = match &self.log_encryption_key_file {
-            Some(path) => Archive::open(url, read_key(None, Some(path))?).await?,
-            None => archive.with_same_key(url).await?,
-        };
-        Ok(Some(PointInTime { log, to: to.map(|moment| moment.0), sort_bytes: SORT_BYTES }))
+        Ok(Some(PointInTime {
+            log: open_log(archive, url, self.log_encryption_key_file.as_ref()).await?,
+            to: to.map(|moment| moment.0),
+            skips_gaps: self.skip_gaps,
+            sort_bytes: SORT_BYTES,
+            threads: threads(),
+            gc_ttl: RESUME_TIME,
+        }))
     }
 
     pub(super) fn options(&self) -> Result<RestoreOptions> {
@@ -194,7 +214,19 @@ impl StorageArgs {
     }
 }
 
-fn read_key(text: Option<String>, file: Option<&PathBuf>) -> Result<Option<Bytes>> {
+/// Returns the size of the blocking pool.
+pub(super) fn threads() -> usize {
+    executor::usable_cpus().max(2)
+}
+
+pub(super) async fn open_log(backup: &Archive, url: &str, key_file: Option<&PathBuf>) -> Result<Archive> {
+    Ok(match read_key(None, key_file)? {
+        None => backup.with_same_key(url).await?,
+        key => Archive::open(url, key).await?,
+    })
+}
+
+pub(super) fn read_key(text: Option<String>, file: Option<&PathBuf>) -> Result<Option<Bytes>> {
     let mut digits = text.map(String::into_bytes);
     if let Some(path) = file {
         let file = std::fs::File::open(path);

@@ -36,6 +36,7 @@ impl Display {
         let (done, total) = (bar.position(), bar.length().unwrap_or(0));
         let amount = match self.unit.get() {
             Unit::Bytes => format!("{} of {}", HumanBytes(done), HumanBytes(total)),
+            Unit::Flushes => format!("{done} of {total} flushes"),
             Unit::Regions => format!("{done} of {total} regions"),
         };
         self.printed.set(executor::now());
@@ -47,6 +48,7 @@ impl Progress for Display {
     fn start(&self, stage: &'static str, total: u64, unit: Unit) {
         let amount = match unit {
             Unit::Bytes => "{bytes}/{total_bytes}, {bytes_per_sec}",
+            Unit::Flushes => "{pos}/{len} flushes",
             Unit::Regions => "{pos}/{len} regions",
         };
         let template = format!("{{msg:10}} [{{wide_bar}}] {amount}, {{elapsed}}, {{eta}} left");

@@ -16,6 +16,7 @@ pub(super) struct Report {
     mode: &'static str,
     backup_ts: u64,
     since_ts: u64,
+    log_since_ts: u64,
     keys: u64,
     bytes: u64,
     files: u64,
@@ -38,11 +39,12 @@ struct Ranges {
 struct Replay {
     restored_ts: u64,
     replayed_keys: u64,
+    skipped_ranges: Vec<String>,
 }
 
 impl Report {
     pub(super) fn new(verb: &'static str, summary: &Summary, elapsed: Duration) -> Report {
-        let Summary { mode, backup_ts, since_ts, files, file_bytes, keys, bytes, checksum } = *summary;
+        let Summary { mode, backup_ts, since_ts, log_since_ts, files, file_bytes, keys, bytes, checksum } = *summary;
         let mode = mode.map_or("tables", |mode| if mode == Mode::Txn { "txn" } else { "raw" });
         let (checksum, seconds) = (format!("{checksum:016x}"), elapsed.as_secs_f64());
         Report {
@@ -50,6 +52,7 @@ impl Report {
             mode,
             backup_ts,
             since_ts,
+            log_since_ts,
             keys,
             bytes,
             files,
@@ -63,10 +66,11 @@ impl Report {
 
     pub(super) fn of_restore(summary: &RestoreSummary, elapsed: Duration) -> Report {
         let ranges = Some(Ranges { ranges: summary.ranges, verified_ranges: summary.verified_ranges });
+        let skipped_ranges = summary.skipped.iter().map(ToString::to_string).collect();
         let RestoreSummary { restored_ts, replayed_keys, .. } = *summary;
         Report {
             ranges,
-            replay: (restored_ts != 0).then_some(Replay { restored_ts, replayed_keys }),
+            replay: (restored_ts != 0).then_some(Replay { restored_ts, replayed_keys, skipped_ranges }),
             ..Report::new("restored", &summary.files, elapsed)
         }
     }
@@ -76,13 +80,14 @@ impl Report {
         writeln!(std::io::stdout(), "{text}").context("the command has finished, but failed to print its summary")
     }
 
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let timestamp = |ts: u64| (ts != 0).then(|| ts.to_string());
         let compared = |ranges: &Ranges| format!("in {} of {} ranges", ranges.verified_ranges, ranges.ranges);
         let rows = [
             ("mode", Some(self.mode.to_owned())),
             ("backup-ts", timestamp(self.backup_ts)),
             ("since-ts", timestamp(self.since_ts)),
+            ("log-since", timestamp(self.log_since_ts).filter(|_| self.backup_ts == 0)),
             ("keys", Some(format!("{} ({})", self.keys, HumanBytes(self.bytes)))),
             ("files", Some(format!("{} ({})", self.files, HumanBytes(self.file_bytes)))),
             ("checksum", Some(self.checksum.clone())),
@@ -94,7 +99,10 @@ impl Report {
                     .map(|log| format!("{} keys, up to {}", log.replayed_keys, Moment(log.restored_ts))),
             ),
         ];
-        let lines = rows.into_iter().filter_map(|(name, value)| Some(format!("\n  {name:10} {}", value?)));
+        let skipped =
+            self.replay.iter().flat_map(|log| &log.skipped_ranges).map(|range| ("skipped", Some(range.clone())));
+        let lines =
+            rows.into_iter().chain(skipped).filter_map(|(name, value)| Some(format!("\n  {name:10} {}", value?)));
         format!("{} in {:.1} s{}", self.verb, self.seconds, lines.collect::<String>())
     }
 }

@@ -261,7 +261,8 @@ keys! {
     backup_sst_max_size: u64 = shard::BackupConfig::default().piece_bytes,
 
     /// Interval at which change feeds get their rows and a resolved timestamp; from 10 ms to 1 minute. A core takes at
-    /// least 50 µs for each of its subscriptions.
+    /// least 75 µs for each of its subscriptions. A stream of over 50 tables takes 2 ms for each, up to 1 s. Can be changed
+    /// at run time.
     #[key("cdc.min-ts-interval", "duration")]
     cdc_interval: Duration = shard::CdcConfig::default().interval,
     /// Subscriptions per node that read their past changes at a time; from 1 to 1024.
@@ -279,6 +280,7 @@ keys! {
     #[key("log-backup.enable", "boolean")]
     log_backup_enabled: bool = true,
     /// The longest time between two flushes of a task of `br log`; at least 1s. `basalt backup log` has a flag instead.
+    /// Can be changed at run time.
     #[key("log-backup.max-flush-interval", "duration")]
     log_backup_interval: Duration = shard::LogBackupConfig::default().flush_interval,
     /// Regions whose past changes a node reads at a time for the log backup; from 1 to 1024.
@@ -482,8 +484,8 @@ keys! {
     /// Bandwidth limit per node for backups that have no rate limit of their own; at least 1 MiB, or 0 for no limit.
     #[key("basalt.backup-io-max-bytes-per-sec", "size")]
     backup_bytes_per_second: u64 = shard::BackupConfig::default().default_bytes_per_second,
-    /// Memory for the locks and the unwritten changes of a log backup; at least 16 MiB. It comes out of the budget's
-    /// reserve. Default: a sixteenth of the budget, from 16 to 512 MiB.
+    /// Memory for the locks and the unwritten changes of a log backup, and for the files of `br restore point`; at least
+    /// 16 MiB. It comes out of the budget's reserve. Default: a sixteenth of the budget, from 16 to 512 MiB.
     #[key("basalt.log-backup-memory", "size")]
     log_backup_memory: Option<u64> = None,
     /// Interval at which a node fetches the GC safe point from PD; at least 100 ms.

@@ -13,6 +13,8 @@ pub(super) const LOG_LEVEL: &str = "log.level";
 const CAPACITY: &str = "raftstore.capacity";
 const RESERVE_SPACE: &str = "storage.reserve-space";
 const GC_RATIO: &str = "gc.ratio-threshold";
+const CDC_INTERVAL: &str = "cdc.min-ts-interval";
+const LOG_INTERVAL: &str = "log-backup.max-flush-interval";
 const LATENCY_TARGET: &str = "basalt.latency-target";
 const SLOW_THRESHOLD: &str = "basalt.slow-request-threshold";
 
@@ -43,11 +45,13 @@ impl LiveConfig {
                 CAPACITY => config.capacity = parse(key, value)?.capacity,
                 RESERVE_SPACE => config.reserve_space = parse(key, value)?.reserve_space,
                 GC_RATIO => config.gc_ratio = parse(key, value)?.gc_ratio,
+                CDC_INTERVAL => config.cdc_interval = parse(key, value)?.cdc_interval,
+                LOG_INTERVAL => config.log_backup_interval = parse(key, value)?.log_backup_interval,
                 LATENCY_TARGET => config.latency_target = parse(key, value)?.latency_target,
                 SLOW_THRESHOLD => config.slow_request_threshold = parse(key, value)?.slow_request_threshold,
                 _ => bail!(
                     "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE}, {GC_RATIO}, \
-                     {LATENCY_TARGET} and {SLOW_THRESHOLD} change at run time: {}",
+                     {CDC_INTERVAL}, {LOG_INTERVAL}, {LATENCY_TARGET} and {SLOW_THRESHOLD} change at run time: {}",
                     refusal(key)
                 ),
             }
@@ -72,6 +76,14 @@ impl server::ConfigSource for LiveConfig {
 
     fn gc_ratio(&self) -> f64 {
         self.config().gc_ratio
+    }
+
+    fn cdc_interval(&self) -> std::time::Duration {
+        self.config().cdc_interval
+    }
+
+    fn log_flush_interval(&self) -> std::time::Duration {
+        self.config().log_backup_interval
     }
 
     fn latency_target(&self) -> std::time::Duration {

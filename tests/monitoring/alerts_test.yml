@@ -211,7 +211,9 @@ tests:
       - {series: 'basalt_log_backup_lag_limit_seconds{cluster="bad"}', values: 90x370}
       - {series: 'basalt_log_backup_failing{cluster="bad"}', values: 1x370}
       - {series: 'basalt_gc_stopped{cluster="bad"}', values: 1x370}
+      - {series: 'basalt_log_backup_uncovered_gap{cluster="bad"}', values: 1x370}
       # A long flush interval, a short outage and a restore.
+      - {series: 'basalt_log_backup_uncovered_gap{cluster="good"}', values: 0x360 1x9}
       - {series: 'basalt_log_backup_lag_seconds{cluster="good"}', values: 170x370}
       - {series: 'basalt_log_backup_lag_limit_seconds{cluster="good"}', values: 600x370}
       - {series: 'basalt_log_backup_failing{cluster="good"}', values: 0x368 1 1}
@@ -222,4 +224,5 @@ tests:
         exp_samples:
           - {labels: '{cluster="bad",alertname="BasaltGcStopped"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltLogBackupFailing"}', value: 1}
+          - {labels: '{cluster="bad",alertname="BasaltLogBackupGap"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltLogBackupLagging"}', value: 1}

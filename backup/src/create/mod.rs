@@ -114,7 +114,15 @@ impl Run<'_> {
         if meta.files.is_empty() && meta.start_version == 0 {
             self.progress.note(&format!("warning: the backup is empty, because the range has no {} data", scope.mode));
         }
-        Ok(Summary::of(&meta, &meta.files))
+        let log_since_ts = period.log_since(&meta);
+        if meta.start_version == 0
+            && log_since_ts != 0
+            && let Err(error) = Box::pin(crate::log::record_backup(self.cluster, &scope, log_since_ts)).await
+        {
+            self.progress
+                .note(&format!("warning: the backup is finished, but earlier gaps may stay reported: {error}"));
+        }
+        Ok(Summary { log_since_ts, ..Summary::of(&meta, &meta.files) })
     }
 
     /// Returns the keyspaces that overlap `scope`. An id never changes its name, so a list from after the copy is complete.

@@ -1,203 +1,167 @@
-//! Reads and truncates the files of a native log. The task may be running meanwhile.
+//! Opens a native log. The task may be running meanwhile, and the files may be a copy that was made while it ran.
 
 use std::collections::BTreeMap;
 
 use backup_log::{
-    DataFile, FlushId, Gap, INDEX_DIR, INDEX_SUFFIX, Index, Keys, MetadataName, TRUNCATION_SUFFIX, read_rows, seal,
+    CHECKPOINT_DIR, Gap, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, METADATA_DIR, MetadataName, TRUNCATION_SUFFIX,
     unseal,
 };
 use base::TimeStamp;
-use base::codec::decode_memcomparable;
 use bytes::Bytes;
 use client::{Backoff, KeyRange};
-use external_storage::{Entry, ErrorKind};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use proto::backup::{DataFileGroup, Metadata};
-use proto::cdcpb::event::Row;
+use external_storage::{ErrorKind, Span};
+use futures_util::{StreamExt as _, stream};
 
-use crate::{Archive, Damage, Error, Moment, Progress, Result, Unit};
+use crate::archive::METADATA_BYTES_MAX;
+use crate::{Archive, Damage, Error, Moment, Progress, Result};
 
 /// Most files are small, so their latency counts.
-const FILES_IN_FLIGHT: usize = 16;
+pub(super) const FILES_IN_FLIGHT: usize = 16;
 /// A log has so many files that some reads fail.
 const READ_RETRIES: usize = 4;
-const DAMAGES_MAX: usize = 20;
+/// How many checkpoint files are tried in place of a missing or outdated index.
+const SUBSTITUTES_MAX: usize = 4;
 const FAR_LATER: TimeStamp = TimeStamp::from_millis(300_000);
 
 /// The files of a log up to its checkpoint.
 pub struct Log<'a> {
     /// The latest index, whose `since` follows the truncations.
     pub index: Index,
-    archive: &'a Archive,
+    pub(super) archive: &'a Archive,
     /// The number of each writer's flushes that were removed.
-    truncated: BTreeMap<u64, u64>,
-    /// The metadata files.
-    flushes: BTreeMap<FlushId, MetadataName>,
-    files: Vec<Entry>,
+    pub(super) truncated: BTreeMap<u64, u64>,
+    /// The damaged indexes, if one of them may be later.
+    pub(super) damages: Vec<Damage>,
 }
 
 impl<'a> Log<'a> {
-    /// Reads the index, and lists the files.
+    /// Returns whether a place has a native log.
+    pub async fn is_in(archive: &Archive) -> Result<bool> {
+        Ok(archive.storage.exists(LOCK_FILE).await?
+            || !list(archive, Span::of(INDEX_DIR), |_| Some(())).await?.is_empty())
+    }
+
+    /// Reads the index. The number of requests does not depend on the log's age.
     pub async fn open(archive: &'a Archive) -> Result<Log<'a>> {
-        let indexes = read_indexes(archive, &list(archive).await?, INDEX_SUFFIX).await?;
-        let absent =
-            || Error::Invalid(format!("{archive} holds no log, one whose start was interrupted, or one of `br log`"));
-        let mut index = indexes.into_iter().max_by_key(|index| index.checkpoint).ok_or_else(absent)?;
-        // Only a listing from after the index has all its flushes.
-        let files = list(archive).await?;
-        let truncation =
-            read_indexes(archive, &files, TRUNCATION_SUFFIX).await?.into_iter().max_by_key(|index| index.since);
-        let Index { since, flushes: truncated, .. } = truncation.unwrap_or_default();
-        index.since = index.since.max(since);
-        let flushes =
-            files.iter().filter_map(|file| MetadataName::parse(&file.name)).map(|name| (name.id, name)).collect();
-        Ok(Log { index, archive, truncated, flushes, files })
-    }
-
-    pub(crate) fn has_far_later_files(&self) -> bool {
-        self.flushes.values().any(|name| name.max_ts.saturating_sub(FAR_LATER.0) > self.index.checkpoint)
-    }
-
-    /// Passes on each row that was committed in `(since, to]`, in any order and at least once.
-    ///
-    /// # Errors
-    /// [`Error::Damaged`] if a file is missing or altered.
-    pub async fn read(
-        &self,
-        since: u64,
-        to: u64,
-        progress: &dyn Progress,
-        mut visit: impl FnMut(Row) -> Result<()>,
-    ) -> Result<()> {
-        let (needed, keys) = (self.flushes_within(since, to)?, self.archive.log_keys());
-        let is_needed = |file: &&Entry| {
-            file.name.ends_with(".log") && FlushId::of(&file.name).is_some_and(|id| needed.contains_key(&id))
-        };
-        progress.start("reading log", self.files.iter().filter(is_needed).map(|file| file.size).sum(), Unit::Bytes);
-        let lists = stream::iter(needed.values())
-            .map(async |name| read_sealed::<Metadata>(self.archive, &name.to_string()).await);
-        let groups = lists
-            .buffer_unordered(FILES_IN_FLIGHT)
-            .map_ok(|metadata| stream::iter(metadata.file_groups).map(Ok::<_, Error>))
-            .try_flatten();
-        let mut files =
-            groups.map_ok(|group| self.read_data(group, &keys, progress)).try_buffer_unordered(FILES_IN_FLIGHT);
-        while let Some(rows) = files.try_next().await? {
-            rows.into_iter().filter(|row| since < row.commit_ts && row.commit_ts <= to).try_for_each(&mut visit)?;
+        let is_index = |name: &String| name.ends_with(INDEX_SUFFIX) || name.ends_with(TRUNCATION_SUFFIX);
+        let names = list(archive, Span::of(INDEX_DIR), |name| Some(name).filter(is_index)).await?;
+        let read = async |name: &String| (name.ends_with(INDEX_SUFFIX), read_sealed::<Index>(archive, name).await);
+        let (mut index, mut truncation, mut damages) = (Index::default(), Index::default(), Vec::new());
+        for file in stream::iter(&names).map(read).buffered(FILES_IN_FLIGHT).collect::<Vec<_>>().await {
+            match file {
+                (true, Ok(next)) => index = std::cmp::max_by_key(index, next, |index| index.checkpoint),
+                (true, Err(Error::Damaged(found))) => damages.extend(found),
+                // The flushes that a truncation has removed then count as missing.
+                (false, Err(Error::Damaged(_))) => {}
+                (_, next) => truncation = std::cmp::max_by_key(truncation, next?, |index| index.since),
+            }
         }
-        Ok(())
+        let later = checkpoints(archive, index.checkpoint, u64::MAX).await?;
+        for ts in later.iter().rev().take(SUBSTITUTES_MAX) {
+            if *ts > index.checkpoint {
+                index = read_if_intact(archive, &Index::checkpoint_path(*ts))
+                    .await?
+                    .filter(Index::is_whole)
+                    .unwrap_or(index);
+            }
+        }
+        if later.last() == Some(&index.checkpoint) {
+            damages.clear();
+        }
+        if index.checkpoint == 0 {
+            let absent = format!("{archive} holds no log, one whose start was interrupted, or one of `br log`");
+            return Err(if damages.is_empty() {
+                Error::Invalid(absent)
+            } else {
+                Error::DamagedLog { damages, last: None }
+            });
+        }
+        index.since = index.since.max(truncation.since);
+        Ok(Log { index, archive, truncated: truncation.flushes, damages })
     }
 
-    /// Removes the files that only backups from before `until` need. Returns their number and size.
-    pub async fn truncate(&self, until: u64, progress: &dyn Progress) -> Result<(u64, u64)> {
-        if until > self.index.checkpoint {
-            return Err(Error::Invalid(format!(
-                "--until must not be after the end of the log, {}",
-                Moment(self.index.checkpoint)
-            )));
+    /// Returns the checkpoint, and tells the user about it.
+    pub(crate) async fn latest(&self, progress: &dyn Progress) -> Result<u64> {
+        let (end, far) = (Moment(self.index.checkpoint), self.index.checkpoint.saturating_add(FAR_LATER.0));
+        if !self.damages.is_empty() {
+            return Err(Error::DamagedLog { damages: self.damages.clone(), last: Some(end) });
         }
-        let (since, storage) = (until.max(self.index.since), &self.archive.storage);
-        let counted = self.index.flushes.keys().map(|writer| (*writer, self.first_after(*writer, since)));
-        // A crash or a failed start leaves flushes that no index counts.
-        let listed =
-            self.flushes.values().filter(|name| name.max_ts <= since).map(|name| (name.id.writer, name.id.number + 1));
-        let mut flushes = self.truncated.clone();
-        for (writer, removed) in counted.chain(listed) {
-            flushes.entry(writer).and_modify(|count| *count = removed.max(*count)).or_insert(removed);
+        let span = Span { after: far.to_string(), ..Span::of(METADATA_DIR) };
+        let page = self.archive.storage.list_in(span).await?.next().await?.unwrap_or_default();
+        progress.note(&format!("note: the latest moment of the log is {end}"));
+        if page.iter().filter_map(|file| MetadataName::parse(&file.name)).any(|name| name.max_ts > far) {
+            progress.note("warning: the log has much later files; its checkpoint lags, or its latest index is missing");
         }
-        let (path, truncation) =
-            (format!("{INDEX_DIR}{since}{TRUNCATION_SUFFIX}"), Index { since, flushes, ..Default::default() });
-        // The window shrinks first, so an interrupted run leaves only surplus files.
-        storage.put(&path, seal(&path, &truncation)).await?;
-        let is_old = |file: &&Entry| match FlushId::of(&file.name) {
-            Some(id) => truncation.flushes.get(&id.writer).is_some_and(|kept| id.number < *kept),
-            None => is_index(file, TRUNCATION_SUFFIX) && file.name != path,
-        };
-        let old: Vec<&Entry> = self.files.iter().filter(is_old).collect();
-        let bytes = old.iter().map(|file| file.size).sum();
-        progress.start("deleting", bytes, Unit::Bytes);
-        let deletions =
-            stream::iter(&old).map(async |file| storage.delete(&file.name).await.map(|()| progress.advance(file.size)));
-        deletions.buffer_unordered(FILES_IN_FLIGHT).try_collect::<()>().await?;
-        Ok((old.len() as u64, bytes))
+        Ok(end.0)
     }
 
-    /// Returns the number of a writer's first flush that may have a commit after `ts`, which is in the window.
-    fn first_after(&self, writer: u64, ts: u64) -> u64 {
-        let count = self.index.flushes[&writer];
-        if self.index.highest.get(&writer).is_some_and(|highest| *highest <= ts) {
-            return count;
+    /// Returns the gaps that are `wanted`, with summaries replaced by their details as far as those can be read.
+    pub(super) async fn gaps(&self, index: &Index, wanted: impl Fn(&Gap) -> bool) -> Result<Vec<Gap>> {
+        let (mut unread, mut gaps) = (index.gaps.clone(), Vec::new());
+        while let Some(gap) = unread.pop() {
+            if !wanted(&gap) {
+                continue;
+            }
+            match if gap.is_summary() { read_if_intact(self.archive, &gap.details).await? } else { None } {
+                Some(details) => unread.extend(details.gaps),
+                None => gaps.push(gap),
+            }
         }
-        let mut listed = self.flushes.range(FlushId { writer, number: 0 }..FlushId { writer, number: count });
-        let after_old = listed.rfind(|(_, name)| name.max_ts <= ts).map(|(id, _)| id.number + 1);
-        after_old.max(self.truncated.get(&writer).copied()).unwrap_or(0)
-    }
-
-    fn flushes_within(&self, since: u64, to: u64) -> Result<BTreeMap<FlushId, MetadataName>> {
-        let ids = self.index.flushes.iter().flat_map(|(&writer, count)| {
-            (self.first_after(writer, since)..*count).map(move |number| FlushId { writer, number })
-        });
-        let missing = ids.clone().filter(|id| !self.flushes.contains_key(id)).take(DAMAGES_MAX);
-        let damages: Vec<_> = missing.map(|id| Damage::Missing { name: MetadataName::pattern(id) }).collect();
-        if !damages.is_empty() {
-            return Err(Error::Damaged(damages));
-        }
-        Ok(ids.map(|id| (id, self.flushes[&id])).filter(|(_, name)| name.min_ts <= to).collect())
-    }
-
-    async fn read_data(&self, group: DataFileGroup, keys: &Keys, progress: &dyn Progress) -> Result<Vec<Row>> {
-        let file = DataFile { contents: read_file(self.archive, &group.path).await?, group };
-        progress.advance(file.group.length);
-        let is_whole = file.contents.len() as u64 == file.group.length;
-        let rows =
-            if is_whole { read_rows(&file, self.index.is_api_v2, keys) } else { Err(backup_log::Error::Altered) };
-        rows.map_err(|error| in_file(&file.group.path, error))
+        Ok(gaps)
     }
 }
 
-/// Describes the user keys of a gap.
-pub fn gap_range(gap: &Gap) -> String {
-    let decode = |bound: &Bytes| decode_memcomparable(bound).unwrap_or_else(|_| (bound.to_vec(), bound.len()));
-    let ((start, _), (mut end, used)) = (decode(&gap.start), decode(&gap.end));
-    end.extend((used < gap.end.len()).then_some(0));
-    KeyRange::new(&start, &end).to_string()
+/// Returns the user keys of a gap, unless it has none.
+pub fn gap_range(gap: &Gap) -> Option<KeyRange> {
+    let (start, end) = gap.key_bounds();
+    KeyRange { start, end }.user_keys()
 }
 
-async fn list(archive: &Archive) -> Result<Vec<Entry>> {
-    let (mut listing, mut files) = (archive.storage.list().await?, Vec::new());
+/// Returns what `parse` makes of the names in `span`.
+pub(super) async fn list<T>(archive: &Archive, span: Span, parse: impl Fn(String) -> Option<T>) -> Result<Vec<T>> {
+    let (mut listing, mut found) = (archive.storage.list_in(span).await?, Vec::new());
     while let Some(page) = listing.next().await? {
-        files.extend(page);
+        found.extend(page.into_iter().filter_map(|file| parse(file.name)));
     }
-    Ok(files)
+    Ok(found)
 }
 
-fn is_index(file: &Entry, suffix: &str) -> bool {
-    file.name.starts_with(INDEX_DIR) && file.name.ends_with(suffix)
+/// Returns the timestamps of the checkpoint files in `[first, end)`, in order.
+pub(super) async fn checkpoints(archive: &Archive, first: u64, end: u64) -> Result<Vec<u64>> {
+    let span = Span { directory: CHECKPOINT_DIR, after: format!("{first:020}"), before: format!("{end:020}") };
+    let mut found = list(archive, span, |name| Index::checkpoint_of(&name)).await?;
+    found.sort_unstable();
+    Ok(found)
 }
 
-async fn read_indexes(archive: &Archive, files: &[Entry], suffix: &str) -> Result<Vec<Index>> {
-    let reads = stream::iter(files.iter().filter(|file| is_index(file, suffix)))
-        .map(|file| read_sealed::<Index>(archive, &file.name));
-    reads.buffered(FILES_IN_FLIGHT).try_collect().await
+pub(super) async fn read_if_intact(archive: &Archive, name: &str) -> Result<Option<Index>> {
+    match read_sealed(archive, name).await {
+        Err(Error::Damaged(_)) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
-async fn read_sealed<M: prost::Message + Default>(archive: &Archive, name: &str) -> Result<M> {
-    unseal(name, &read_file(archive, name).await?).map_err(|error| in_file(name, error))
+pub(super) async fn read_sealed<M: prost::Message + Default>(archive: &Archive, name: &str) -> Result<M> {
+    unseal(name, &read_file(archive, name, None).await?).map_err(|error| in_file(name, error))
 }
 
-async fn read_file(archive: &Archive, name: &str) -> Result<Bytes> {
+/// Reads a whole file, or a `section` of it, which is an offset and a length.
+pub(super) async fn read_file(archive: &Archive, name: &str, section: Option<(u64, u64)>) -> Result<Bytes> {
     let (mut backoff, mut retries) = (Backoff::default(), 0..READ_RETRIES);
     loop {
-        match archive.read(name).await {
-            Err(Error::Storage(error)) if error.kind() == ErrorKind::Unavailable && retries.next().is_some() => {
-                backoff.wait().await
-            }
-            result => return result?.ok_or_else(|| Error::Damaged(vec![Damage::Missing { name: name.into() }])),
+        let result = match section {
+            Some((offset, length)) => archive.storage.get_range(name, offset, length).await,
+            None => archive.storage.get(name, METADATA_BYTES_MAX).await,
+        };
+        match result.as_ref().map_err(external_storage::Error::kind) {
+            Err(ErrorKind::Unavailable) if retries.next().is_some() => backoff.wait().await,
+            Err(ErrorKind::NotFound) => return Err(Error::Damaged(vec![Damage::Missing { name: name.into() }])),
+            _ => return Ok(result?),
         }
     }
 }
 
-fn in_file(name: &str, error: backup_log::Error) -> Error {
+pub(super) fn in_file(name: &str, error: backup_log::Error) -> Error {
     match error {
         backup_log::Error::Altered => Error::Damaged(vec![Damage::Altered { name: name.into() }]),
         error => error.into(),

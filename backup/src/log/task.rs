@@ -1,9 +1,11 @@
-//! Starts and stops the task in PD.
+//! Starts, updates and stops the task in PD.
 
 use std::time::Duration;
 
-use backup_log::{Index, LOCK_FILE};
-use client::Attempt;
+use backup_log::{Index, LOCK_FILE, LOCK_NOTICE};
+use bytes::Bytes;
+use client::{Attempt, KeyRange};
+use external_storage::public_url;
 use futures_util::future::join_all;
 use pd_client::LogTask;
 use proto::backup::storage_backend::Backend;
@@ -12,12 +14,13 @@ use proto::backup::{CompressionType, StreamBackupTaskInfo, StreamBackupTaskSecur
 use proto::kvrpcpb::ApiVersion;
 use proto::logbackup::{FlushNowRequest, LogBackupClient};
 
-use crate::cluster::call_context;
+use super::Log;
 use crate::cluster::guard::{guarded, interruption, tidy};
+use crate::cluster::{call_context, unique_id};
+use crate::scope::Scope;
 use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection};
 
 const NAME: &str = "basalt";
-const LOCK_NOTICE: &str = "This file reserves the directory for one log backup. Do not delete it.\n";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a command waits while a store reports an error.
 const FAILURE_WAIT: Duration = Duration::from_secs(5);
@@ -37,8 +40,12 @@ pub async fn start(
     if let Some(other) = cluster.log_task().await? {
         return Err(already_running(&other));
     }
+    // A request that the storage client has repeated finds its own file.
+    let lock = Bytes::from(format!("{LOCK_NOTICE}{}\n", hex::encode(unique_id()?)));
     if archive.storage.exists("backup.lock").await?
-        || !archive.storage.put_if_absent(LOCK_FILE, LOCK_NOTICE.into()).await?
+        || Log::is_in(archive).await?
+        || !(archive.storage.put_if_absent(LOCK_FILE, lock.clone()).await?
+            || archive.read(LOCK_FILE).await? == Some(lock))
     {
         return Err(Error::Invalid(format!("{archive} already holds a backup or a log; choose an empty place")));
     }
@@ -61,6 +68,43 @@ pub async fn start(
     result
 }
 
+/// Gives the running task the credentials and the other settings of `archive`, and waits until the nodes work with them.
+///
+/// # Errors
+/// It is another place, or this command cannot read or write it. The task is then unchanged.
+pub async fn update(cluster: &Cluster, archive: &Archive) -> Result<()> {
+    let task = cluster.log_task().await?.filter(LogTask::is_native).ok_or_else(not_running)?;
+    let place = public_url(&task.info.storage.clone().unwrap_or_default());
+    let is_own = |log: Log<'_>| {
+        log.index.cluster_id == cluster.pd.cluster_id() && log.index.checkpoint >= task.stored_checkpoint
+    };
+    if place != public_url(&archive.backend) || !is_own(Log::open(archive).await?) {
+        return Err(Error::Invalid(format!("the log is in {place}, and cannot move to another place or server")));
+    }
+    archive.storage.put(LOCK_FILE, LOCK_NOTICE.into()).await?;
+    cluster.retry("update the task", async || Ok(cluster.pd.set_log_storage(&task, &archive.backend).await?)).await?;
+    let explain = |error| Error::Invalid(format!("the task has the new settings, but {error}"));
+    await_checkpoint(cluster, &task, cluster.timestamp().await?).await.map(drop).map_err(explain)
+}
+
+/// Tells the task that a full backup has all changes of `scope` up to `ts`, which ends the report of their gaps.
+pub(crate) async fn record_backup(cluster: &Cluster, scope: &Scope, ts: u64) -> Result<()> {
+    let Some(task) = cluster.log_task_of(&scope.range).await?.filter(LogTask::is_native) else { return Ok(()) };
+    let kinds = match (scope.mode, scope.api) {
+        (Mode::Txn, ApiVersion::V2) => vec![KeyRange::new(b"", b"r"), KeyRange::new(b"s", b"")],
+        _ => vec![KeyRange::default()],
+    };
+    let add = |record: &mut Index| {
+        let parts = kinds.iter().filter_map(|kind| kind.intersect(&scope.range)).map(|part| part.encode());
+        parts.for_each(|part| record.add_backup(&part.start, &part.end, ts));
+    };
+    let attempt = async || match cluster.pd.log_task().await?.filter(|current| current.revision == task.revision) {
+        Some(task) => Ok(cluster.pd.update_log_record(&task, "backups", add).await?),
+        None => Ok(()),
+    };
+    cluster.retry("record the backup for the log", attempt).await
+}
+
 async fn plan(cluster: &Cluster, archive: &Archive, selection: &Selection, progress: &dyn Progress) -> Result<LogTask> {
     match cluster.api {
         ApiVersion::V1ttl => {
@@ -70,7 +114,7 @@ async fn plan(cluster: &Cluster, archive: &Archive, selection: &Selection, progr
         ApiVersion::V2 => {}
     }
     if matches!(&archive.backend.backend, Some(Backend::S3(s3)) if !s3.session_token.is_empty()) {
-        progress.note("warning: the task keeps these temporary S3 credentials, and fails once they expire");
+        progress.note("warning: the task keeps these temporary S3 credentials, so renew them in time with `basalt backup log update`");
     }
     let keyspace = cluster.keyspace(selection).await?;
     let raw = selection.range(Mode::Raw, cluster.api, keyspace)?.filter(|_| keyspace.is_some());
@@ -134,7 +178,10 @@ pub(crate) async fn await_checkpoint(cluster: &Cluster, task: &LogTask, ts: u64)
         } else if now.since(healthy_at) >= FAILURE_WAIT {
             failures.join("; ")
         } else if now.since(started) >= cluster.timeouts.retry {
-            explain_stall(cluster).await?
+            match current.delays() {
+                delays if delays.is_empty() => explain_stall(cluster).await?,
+                delays => delays.join("; "),
+            }
         } else {
             continue;
         };
@@ -145,7 +192,7 @@ pub(crate) async fn await_checkpoint(cluster: &Cluster, task: &LogTask, ts: u64)
 async fn explain_stall(cluster: &Cluster) -> Result<String> {
     let started = status(cluster).await?.map(|(_, records)| records.stores).unwrap_or_default();
     Ok(match cluster.data_stores().await?.into_iter().find(|store| !started.contains(store)) {
-        Some(store) => format!("store {store} has not started the task; it must be up, and upgraded"),
+        Some(store) => format!("store {store} has not started the task; it is down, or not upgraded"),
         None => "a transaction is still committing, or a region is unavailable".into(),
     })
 }

@@ -34,6 +34,8 @@ pub struct Summary {
     pub backup_ts: u64,
     /// The timestamp after which an incremental backup starts; otherwise 0.
     pub since_ts: u64,
+    /// The timestamp after which a log must have all changes to roll the backup forward; 0 if none can.
+    pub log_since_ts: u64,
     /// The number of data files.
     pub files: u64,
     /// Their size in the storage.
@@ -70,6 +72,13 @@ pub(crate) struct Period {
     /// A timestamp after the last read.
     #[prost(uint64, tag = "1003")]
     pub(crate) finished: u64,
+}
+
+impl Period {
+    /// See [`Summary::log_since_ts`].
+    pub(crate) fn log_since(self, meta: &BackupMeta) -> u64 {
+        if meta.is_raw_kv { self.log_checkpoint } else { meta.end_version }
+    }
 }
 
 /// A range of user keys, and the files with its data.

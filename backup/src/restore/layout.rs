@@ -66,11 +66,12 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Gives each piece a region of its own, and spreads the new regions while they are empty.
-    pub(super) async fn split_and_scatter(&self) -> Result<()> {
-        let starts = self.pieces.iter().map(|piece| &piece.parts[0].target.start);
+    /// Gives each piece a region of its own, splits at `more` keys, and spreads the new regions while they are empty.
+    pub(super) async fn split_and_scatter(&self, more: &[Bytes]) -> Result<()> {
+        let starts = self.pieces.iter().map(|piece| &piece.parts[0].target.start).chain(more);
         let mut keys: Vec<Bytes> = starts.filter(|start| **start > self.scope.range.start).cloned().collect();
         keys.sort_unstable();
+        keys.dedup();
         for round in keys.chunks(ROUND_REGIONS_MAX) {
             self.split_and_scatter_at(round).await?;
         }

@@ -2,20 +2,25 @@
 //!
 //! `placement` matches the keyspaces. `record` decides whether the range may be written, and keeps the progress in PD.
 //! `layout` prepares the regions. `ingest` loads one piece through `download`, and `checksum` compares it with the backup.
-//! `replay` adds the changes of a log backup, through `sorter`. `clear` first deletes the keys that are to be replaced.
+//! `changes` reads a log backup, through `sorter` and `runs`, and `replay` writes the result in each `batch`.
+//! `clear` deletes keys, and `foreign` looks for the writes of others.
 //!
 //! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
 //! newer deletes in a range that looks empty, or join old versions below the GC safe point, which each replica removes
 //! at its own pace.
 
+mod batch;
+mod changes;
 mod checksum;
 mod clear;
 mod download;
+mod foreign;
 mod ingest;
 mod layout;
 mod placement;
 mod record;
 mod replay;
+mod runs;
 mod sorter;
 mod subscribers;
 
@@ -29,13 +34,12 @@ use futures_util::{StreamExt as _, stream};
 use proto::kvrpcpb::ApiVersion;
 use serde_json::json;
 
+pub use changes::PointInTime;
+use changes::{Changes, Continuation};
 use checksum::Comparison;
 pub use placement::KeyspaceMatch;
 use placement::{PlacedPiece, Placement};
 use record::Record;
-pub use replay::PointInTime;
-use replay::Replay;
-use sorter::Sorted;
 
 use crate::cluster::Depth;
 use crate::cluster::claim::Claim;
@@ -49,7 +53,7 @@ use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary,
 
 /// How long the pause of scheduling and GC outlives the command.
 const PAUSE_TTL: Duration = Duration::from_secs(60);
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// The pieces in flight for each store, unless the options set their number.
 const PIECES_PER_STORE: usize = 4;
 
@@ -94,6 +98,8 @@ pub struct RestoreSummary {
     pub restored_ts: u64,
     /// The keys that the log has set or deleted.
     pub replayed_keys: u64,
+    /// The source's ranges that were left alone, because the log cannot restore them to that moment.
+    pub skipped: Vec<KeyRange>,
 }
 
 /// One run of the command.
@@ -105,6 +111,8 @@ struct Run<'a> {
     manifest: &'a Manifest,
     /// See [`RestoreSummary::restored_ts`].
     restored_ts: u64,
+    /// How long GC stays held back after a failure. The next run looks for later writes in the versions.
+    gc_ttl: Option<Duration>,
     /// The target's keys that the restore may write.
     scope: Scope,
     /// The pieces with selected keys, in the order of the backup.
@@ -132,24 +140,25 @@ pub async fn restore(
     let mut manifest = Manifest::load(archive).await?;
     let source = manifest::scope_of(&manifest.meta)?;
     check_api(cluster, &source)?;
-    let replay = match point {
-        Some(point) => Some(Box::pin(Replay::open(point, &mut manifest, &source)).await?),
+    let log = match point {
+        Some(point) => Some(Box::pin(Continuation::open(point, &mut manifest, progress)).await?),
         None => None,
     };
-    let (manifest, restored_ts) = (&manifest, replay.as_ref().map_or(0, |replay| replay.to));
-    let placement = Placement::new(cluster, manifest, &source, options).await?;
+    let (manifest, restored_ts) = (&manifest, log.as_ref().map_or(0, |log| log.to));
+    let mut placement = Placement::new(cluster, manifest, &source, options).await?;
     let scope = Scope { mode: source.mode, api: cluster.api, range: placement.range.clone() };
     let all_pieces = manifest.pieces(&source)?;
     let pieces = all_pieces.iter().filter_map(|piece| placement.place(piece)).collect();
     let concurrency = options.concurrency.unwrap_or(PIECES_PER_STORE * cluster.data_stores().await?.len()).max(1);
     let (id, (limited_stores, unreachable_stores)) = (record::range_id(&scope), Default::default());
-    let run = Run {
+    let mut run = Run {
         cluster,
         archive,
         options,
         progress,
         manifest,
         restored_ts,
+        gc_ttl: point.map(|point| point.gc_ttl),
         scope,
         pieces,
         id,
@@ -160,20 +169,23 @@ pub async fn restore(
     run.refuse_subscribers().await?;
     run.refuse_keys_of_other_api(&source, &placement, &all_pieces).await?;
     run.refuse_unmatched(&placement.unmatched, &all_pieces).await?;
-    let mut changes = None;
-    if let Some(replay) = replay {
-        // Sorting blocks, so it must precede the claim. It takes long, so a range that is not empty is refused first.
-        let chain_start = run.admit().await?.chain_start;
-        changes = Some(Box::pin(replay.read(&placement, chain_start, progress)).await?);
+    let (mut changes, mut skipped) = (None, Vec::new());
+    if let Some(log) = log {
+        // Reading takes long, so a range that is not empty is refused first.
+        let record = run.admit(&placement).await?;
+        let found = Box::pin(log.read((manifest, &source), &mut placement, &record, progress)).await?;
+        (changes, skipped) = (Some(found.0), found.1);
+        run.pieces = all_pieces.iter().filter_map(|piece| placement.place(piece)).collect();
     } else if run.pieces.is_empty() && manifest.meta.start_version == 0 {
         progress.note("warning: the backup has no keys in the selected range");
     }
     let claim = Claim::acquire(cluster, "restore", &run.id).await?;
     let result = guarded(run.check_and_load(&placement, changes), claim.keep()).await;
     claim.release().await;
-    let files = Summary::of(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
+    let mut files = Summary::of(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
+    files.log_since_ts = manifest.period.log_since(&manifest.meta);
     let (verified_ranges, replayed_keys) = result?;
-    Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges, restored_ts, replayed_keys })
+    Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges, restored_ts, replayed_keys, skipped })
 }
 
 fn check_api(cluster: &Cluster, source: &Scope) -> Result<()> {
@@ -223,14 +235,23 @@ impl Run<'_> {
     }
 
     /// Returns the number of pieces that were compared with the backup, and that of the replayed keys.
-    async fn check_and_load(&self, placement: &Placement, changes: Option<Sorted>) -> Result<(u64, u64)> {
-        let record = RefCell::new(self.admit().await?);
-        if record.borrow().loaded_pieces > 0 {
+    async fn check_and_load(&self, placement: &Placement, changes: Option<Changes>) -> Result<(u64, u64)> {
+        let mut record = self.admit(placement).await?;
+        if changes.as_ref().is_some_and(|changes| changes.first_key != record.next_key.clone().unwrap_or_default()) {
+            return Err(Error::Invalid("the range has changed while the log was read; run the command again".into()));
+        } else if !record.skip(&placement.skipped) {
+            self.save(&record).await?;
+            return Err(Error::Invalid(
+                "the interrupted restore has skipped other keys; start over with --replace".into(),
+            ));
+        } else if record.loaded_pieces > 0 || record.next_key.is_some() {
             self.progress.note("resuming the interrupted restore");
         }
-        let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
-        verify_files(self.archive, files, self.progress).await?;
-        if self.options.existing_keys == ExistingKeys::Replace {
+        if record.next_key.is_none() {
+            let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
+            verify_files(self.archive, files, self.progress).await?;
+        }
+        if self.options.existing_keys == ExistingKeys::Replace && record.written_ts == 0 {
             // A range that is half deleted is no base, and no run without the flag may continue in it.
             self.save(&Record::of_clearing()).await?;
             if self.scope.mode == Mode::Txn {
@@ -239,12 +260,16 @@ impl Run<'_> {
                     "note: until GC passes it, `basalt backup --backup-ts {ts}` can save the replaced keys"
                 ));
             }
-            guarded(self.clear(placement), interruption()).await?;
+            guarded(self.clear(placement.targets(), None), interruption()).await?;
         }
         let ts = self.timestamp_after_backup().await?;
-        let service = format!("basalt-restore-{}", self.id);
-        let request = GcRequest { service, ts, ttl: PAUSE_TTL, remedy: "run the same command again" };
-        let hold = GcHold::acquire(self.cluster, &self.scope, request).await?;
+        let stamps = [ts, self.cluster.timestamp().await?, self.cluster.timestamp().await?];
+        record.written_ts = stamps[2];
+        let (record, service) = (RefCell::new(record), format!("basalt-restore-{}", self.id));
+        let request =
+            GcRequest { service, ts, ttl: self.gc_ttl.unwrap_or(PAUSE_TTL), remedy: "run the same command again" };
+        let held = Scope { mode: if changes.is_some() { Mode::Txn } else { self.scope.mode }, ..self.scope.clone() };
+        let hold = GcHold::acquire(self.cluster, &held, request).await?;
         let saving = futures_util::lock::Mutex::new(());
         let save = async || {
             let _turn = saving.lock().await;
@@ -254,16 +279,10 @@ impl Run<'_> {
         save().await?;
         let load = async {
             self.pause().await?;
-            self.split_and_scatter().await?;
-            let (verified, mut replayed) = (self.load_pieces(ts, &record).await?, 0);
-            if let Some(changes) = changes {
-                record.borrow_mut().begin_replay(self.restored_ts);
-                save().await?;
-                replayed = Box::pin(self.replay(changes)).await?;
-            }
+            let verified = Box::pin(self.load(changes, stamps, &record, &save)).await?;
             let has_keys = self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
             record.borrow_mut().was_left_empty = !has_keys;
-            Ok((verified, replayed))
+            Ok((verified, record.borrow().replayed_keys))
         };
         let stay_paused = keep(PAUSE_TTL / 6, async || self.pause().await);
         let upkeep = try_join4(hold.keep(), stay_paused, keep(SAVE_INTERVAL, &save), interruption());
@@ -275,8 +294,37 @@ impl Run<'_> {
             tidy(save()).await;
         }
         self.unpause().await;
-        hold.release().await;
+        if result.is_ok() || self.gc_ttl.is_none() {
+            hold.release().await;
+        }
         result
+    }
+
+    /// Writes the backup, the log's range deletes and its rows, each at its timestamp. Returns the number of pieces that
+    /// were compared.
+    async fn load(
+        &self,
+        changes: Option<Changes>,
+        stamps: [u64; 3],
+        record: &RefCell<Record>,
+        save: &impl AsyncFn() -> Result<()>,
+    ) -> Result<u64> {
+        let ([backup_ts, delete_ts, row_ts], mut verified) = (stamps, 0);
+        let Some(changes) = changes else {
+            self.split_and_scatter(&[]).await?;
+            return self.load_pieces(backup_ts, record, &[]).await;
+        };
+        if record.borrow().next_key.is_none() {
+            self.split_and_scatter(&changes.split_keys).await?;
+            verified = self.load_pieces(backup_ts, record, &changes.deleted).await?;
+            record.borrow_mut().begin_replay(self.restored_ts);
+            save().await?;
+            if !changes.deleted.is_empty() {
+                self.clear(changes.deleted.iter(), Some(delete_ts)).await?;
+            }
+            record.borrow_mut().next_key = Some(bytes::Bytes::new());
+        }
+        self.replay(changes, row_ts, record).await.map(|()| verified)
     }
 
     /// Returns a timestamp above the backup's. The data may refer to timestamps of the source, as TiDB's does.
@@ -293,12 +341,15 @@ impl Run<'_> {
         Ok(self.cluster.timestamp().await?)
     }
 
-    async fn load_pieces(&self, ts: u64, record: &RefCell<Record>) -> Result<u64> {
+    /// Leaves out the pieces that lie within the `deleted` ranges.
+    async fn load_pieces(&self, ts: u64, record: &RefCell<Record>, deleted: &[KeyRange]) -> Result<u64> {
         let bytes = |piece: &PlacedPiece| Summary::of(&self.manifest.meta, piece.files.iter().copied()).file_bytes;
         self.progress.start("restoring", self.pieces.iter().map(bytes).fold(0, u64::saturating_add), Unit::Bytes);
         let Record { loaded_pieces, is_exclusive, .. } = *record.borrow();
         let load = async |(number, piece): (u64, &PlacedPiece<'_>)| {
-            let is_verified = self.load_piece(piece, ts, number < loaded_pieces, is_exclusive).await?;
+            let is_deleted = |keys: &KeyRange| keys.overlapping(deleted, |range| range).any(|range| range.covers(keys));
+            let is_verified = !piece.parts.iter().all(|part| is_deleted(&part.target))
+                && self.load_piece(piece, ts, number < loaded_pieces, is_exclusive).await?;
             self.progress.advance(bytes(piece));
             Ok::<_, Error>((number, is_verified))
         };

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use proto::backup::File;
 use proto::kvrpcpb::ApiVersion;
 
-use super::RestoreOptions;
+use super::{ExistingKeys, RestoreOptions};
 use crate::manifest::{Keyspaces, Manifest, Piece};
 use crate::range::{Gaps, KeyRange};
 use crate::scope::Scope;
@@ -79,12 +79,15 @@ pub(super) struct PlacedPiece<'a> {
 }
 
 /// Where the selected keys belong.
+#[derive(Clone)]
 pub(super) struct Placement {
     pub(super) selected: KeyRange,
     /// In the order of the backup's keys.
     parts: Vec<Part>,
     /// The selected ranges that have no keyspace in the target, each with the error to report if it has any keys.
     pub(super) unmatched: Vec<(KeyRange, String)>,
+    /// The selected ranges that are left alone, in order.
+    pub(super) skipped: Vec<KeyRange>,
     /// Covers the targets of all parts.
     pub(super) range: KeyRange,
 }
@@ -112,10 +115,24 @@ impl Placement {
         let targets = cluster.keyspaces().await?;
         let is_own = manifest.meta.cluster_id == cluster.pd.cluster_id();
         let sources = manifest.keyspaces.as_ref().or(is_own.then_some(&targets));
+        // A slip in an id must not empty a keyspace.
+        let check_known = |id: u32, name: &str| match sources.filter(|_| options.existing_keys == ExistingKeys::Replace)
+        {
+            Some(sources) if !sources.contains_key(&id) => Err(Error::Invalid(format!(
+                "the backup has no keyspace with the id {id}, so --replace would only empty {name:?}; select another"
+            ))),
+            _ => Ok(()),
+        };
         let Some(name) = &selection.keyspace else {
             return match (matching, sources) {
                 (KeyspaceMatch::SourceId(_), _) => Err(Error::Invalid("--source-keyspace-id needs --keyspace".into())),
-                (KeyspaceMatch::Id, _) => Placement::of(select(None)?, Vec::new(), Vec::new()),
+                (KeyspaceMatch::Id, _) => {
+                    let selected = select(None)?;
+                    let mut affected =
+                        targets.iter().filter(|(id, _)| mode.keyspace(**id).intersect(&selected).is_some());
+                    affected.try_for_each(|(id, name)| check_known(*id, name))?;
+                    Placement::of(selected, Vec::new(), Vec::new())
+                }
                 (KeyspaceMatch::Name, Some(sources)) => Placement::by_name(mode, select(None)?, sources, &targets),
                 (KeyspaceMatch::Name, None) => {
                     let others = mode.keyspace(DEFAULT_ID + 1).hull(&mode.keyspace(ID_MAX));
@@ -131,6 +148,7 @@ impl Placement {
             (KeyspaceMatch::Name, None) if target_id == DEFAULT_ID => DEFAULT_ID,
             (KeyspaceMatch::Name, None) => return Err(Error::Invalid(NO_NAMES.into())),
         };
+        check_known(source_id, name)?;
         Placement::of(select(Some(source_id))?, vec![Part::of_keyspace(mode, source_id, target_id)], Vec::new())
     }
 
@@ -167,7 +185,7 @@ impl Placement {
         parts.extend(rest.iter().map(Part::unchanged));
         parts.sort_by(|a, b| a.source.start.cmp(&b.source.start));
         match parts.iter().map(|part| part.target.clone()).reduce(|all, target| all.hull(&target)) {
-            Some(range) => Ok(Placement { selected, parts, unmatched, range }),
+            Some(range) => Ok(Placement { selected, parts, unmatched, skipped: Vec::new(), range }),
             None => Err(Error::Invalid(unmatched.pop().unwrap_or_default().1)),
         }
     }
@@ -177,19 +195,46 @@ impl Placement {
         self.parts.iter().map(|part| &part.target)
     }
 
-    /// Returns a key's place in the target, or `None` if it is not selected.
-    pub(super) fn place_key(&self, key: &[u8]) -> Result<Option<Bytes>> {
+    /// Returns the places of the selected keys in a range of the source.
+    pub(super) fn targets_of(&self, range: &KeyRange) -> impl Iterator<Item = KeyRange> {
+        range.overlapping(&self.parts, |part| &part.source).filter_map(|part| Some(part.within(range)?.target))
+    }
+
+    /// Returns a range of the source with all keys whose place is at or after `key`.
+    pub(super) fn sources_from(&self, key: &Bytes) -> KeyRange {
+        let keeps_keys = self.parts.iter().all(|part| part.old_prefix == part.new_prefix);
+        KeyRange { start: if keeps_keys { key.clone() } else { Bytes::new() }, end: Bytes::new() }
+    }
+
+    /// Leaves out ranges of the source, which are in order and do not overlap.
+    pub(super) fn remove(&mut self, skipped: &[KeyRange]) {
+        let mut rest = Gaps::new(&KeyRange::default());
+        for range in skipped {
+            rest.fill(range);
+        }
+        let rest: Vec<KeyRange> = rest.iter().collect();
+        let parts = self
+            .parts
+            .iter()
+            .flat_map(|part| part.source.overlapping(&rest, |range| range).filter_map(|range| part.within(range)));
+        (self.parts, self.skipped) = (parts.collect(), skipped.into());
+    }
+
+    /// Moves a key to its place in the target. Returns whether it is selected.
+    pub(super) fn place_key(&self, key: &mut Bytes) -> Result<bool> {
         let contains = |range: &KeyRange| base::keys::contains(&range.start, &range.end, key);
-        let before = self.parts[..self.parts.partition_point(|part| part.source.start <= key)].last();
+        let before = self.parts[..self.parts.partition_point(|part| part.source.start <= *key)].last();
         match before.filter(|part| contains(&part.source)) {
+            Some(part) if part.old_prefix == part.new_prefix => Ok(true),
             Some(part) => {
-                Ok(key.strip_prefix(&part.old_prefix[..]).map(|rest| [&part.new_prefix[..], rest].concat().into()))
+                let moved = key.strip_prefix(&part.old_prefix[..]).map(|rest| [&part.new_prefix[..], rest].concat());
+                Ok(moved.map(|moved| *key = moved.into()).is_some())
             }
             None => self
                 .unmatched
                 .iter()
                 .find(|(range, _)| contains(range))
-                .map_or(Ok(None), |(_, why)| Err(Error::Invalid(why.clone()))),
+                .map_or(Ok(false), |(_, why)| Err(Error::Invalid(why.clone()))),
         }
     }
 
@@ -197,7 +242,8 @@ impl Placement {
     pub(super) fn place<'a>(&self, piece: &Piece<'a>) -> Option<PlacedPiece<'a>> {
         let parts = piece.range.overlapping(&self.parts, |part| &part.source);
         let parts: Vec<Part> = parts.filter_map(|part| part.within(&piece.range)).collect();
-        let is_whole = self.selected.covers(&piece.range);
+        let is_whole = self.selected.covers(&piece.range)
+            && piece.range.overlapping(&self.skipped, |range| range).next().is_none();
         (!parts.is_empty()).then(|| PlacedPiece { files: piece.files.clone(), parts, is_whole })
     }
 }

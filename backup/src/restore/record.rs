@@ -5,9 +5,11 @@ use bytes::Bytes;
 use client::Failure;
 use prost::Message as _;
 
+use super::placement::Placement;
 use super::{ExistingKeys, KeyspaceMatch, Run};
 use crate::cluster::Depth;
 use crate::manifest::Manifest;
+use crate::range::KeyRange;
 use crate::scope::Scope;
 use crate::{Error, Result};
 
@@ -41,9 +43,21 @@ pub(super) struct Record {
     /// After incremental backups: the start of the first. They have no range deletions since then.
     #[prost(uint64, tag = "10")]
     pub(super) chain_start: u64,
-    /// A full backup was merged with the range's keys, so it cannot be rolled forward to a moment.
+    /// The range may have keys from elsewhere, so it cannot be rolled forward to a moment.
     #[prost(bool, tag = "11")]
     has_other_keys: bool,
+    /// The highest timestamp at which the restore writes; 0 before it begins, and in release 0.3.0.
+    #[prost(uint64, tag = "12")]
+    pub(super) written_ts: u64,
+    /// Once only the log's rows are left to write: the keys before this one equal the moment.
+    #[prost(bytes = "bytes", optional, tag = "13")]
+    pub(super) next_key: Option<Bytes>,
+    /// The rows before that key.
+    #[prost(uint64, tag = "14")]
+    pub(super) replayed_keys: u64,
+    /// The SHA-256 of the ranges that were skipped; empty if none were.
+    #[prost(bytes = "bytes", tag = "15")]
+    skipped: Bytes,
 }
 
 impl Record {
@@ -54,6 +68,16 @@ impl Record {
 
     fn new(Manifest { digest, meta, .. }: &Manifest) -> Record {
         Record { digest: digest.clone(), source: meta.cluster_id, backup_ts: meta.end_version, ..Default::default() }
+    }
+
+    /// Notes the ranges that this run skips. Returns `false` if it continues a run that has skipped others.
+    pub(super) fn skip(&mut self, ranges: &[KeyRange]) -> bool {
+        let text: String =
+            ranges.iter().map(|range| format!("{} {} ", hex::encode(&range.start), hex::encode(&range.end))).collect();
+        let digest = if ranges.is_empty() { Bytes::new() } else { external_storage::sha256(text.as_bytes()) };
+        let fits = std::mem::replace(&mut self.skipped, digest) == self.skipped || self.written_ts == 0;
+        self.has_other_keys |= !fits;
+        fits
     }
 
     /// The range is about to differ from the backup, so a later run must not compare them.
@@ -77,10 +101,10 @@ pub(super) fn range_id(Scope { mode, range, .. }: &Scope) -> String {
 
 impl Run<'_> {
     /// Checks that the range may be written, and returns the record to continue from.
-    pub(super) async fn admit(&self) -> Result<Record> {
+    pub(super) async fn admit(&self, placement: &Placement) -> Result<Record> {
         let get = async || Ok(self.cluster.pd.etcd_get(&self.record_key()).await?);
         let last = self.cluster.retry("look for an earlier restore", get).await?;
-        let last = last.and_then(|entry| Record::decode(entry.value).ok());
+        let mut last = last.and_then(|entry| Record::decode(entry.value).ok());
         let keyspace_match = match self.options.keyspace_match {
             KeyspaceMatch::Name => String::new(),
             KeyspaceMatch::Id => "id".into(),
@@ -89,17 +113,31 @@ impl Run<'_> {
         let (existing, since) = (self.options.existing_keys, self.manifest.meta.start_version);
         if existing == ExistingKeys::Replace {
             self.check_replaceable()?;
-            return Ok(Record { keyspace_match, is_exclusive: true, ..Record::new(self.manifest) });
         }
-        // A moment has no other keys. Only the base of an incremental backup may come from another tool.
-        let may_merge = existing == ExistingKeys::Merge && (self.restored_ts == 0 || (since != 0 && last.is_none()));
+        let is_empty = !self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
+        let is_same = |last: &Record| !last.is_finished && last.digest == self.manifest.digest;
+        if let Some(last) = last.as_mut().filter(|last| since != 0 || (self.restored_ts != 0 && is_same(last))) {
+            self.review(last, placement).await?;
+        }
+        if let Some(last) = last.as_mut().filter(|last| last.restored_ts != self.restored_ts) {
+            (last.next_key, last.replayed_keys) = (None, 0);
+        }
+        if existing == ExistingKeys::Replace {
+            let continues = |last: &Record| {
+                is_same(last)
+                    && !last.has_other_keys
+                    && last.keyspace_match == keyspace_match
+                    && self.restored_ts >= last.restored_ts.max(1)
+            };
+            let last = last.filter(continues).filter(|last| last.written_ts != 0 && !is_empty);
+            return Ok(last.unwrap_or(Record { keyspace_match, is_exclusive: true, ..Record::new(self.manifest) }));
+        }
+        // A moment has no other keys.
+        let may_merge = existing == ExistingKeys::Merge && self.restored_ts == 0;
         // An interrupted run with another match has left the keys of other keyspaces.
         let last = last.filter(|last| last.is_finished || last.keyspace_match == keyspace_match);
         let last = last.filter(|last| self.restored_ts == 0 || !last.has_other_keys);
-        let is_empty = !self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
-        let is_ahead = |last: &&Record| {
-            !last.is_finished && last.digest == self.manifest.digest && last.restored_ts > self.restored_ts
-        };
+        let is_ahead = |last: &&Record| is_same(last) && last.restored_ts > self.restored_ts;
         if let Some(ahead) = last.as_ref().filter(is_ahead).filter(|_| !is_empty) {
             let to = crate::Moment(ahead.restored_ts);
             return Err(Error::Invalid(format!(
@@ -111,10 +149,23 @@ impl Run<'_> {
         match decide(self.manifest, last, is_empty, may_merge) {
             Ok(record) => Ok(Record { keyspace_match, chain_start, ..record }),
             Err(Refusal::NotEmpty) if self.restored_ts != 0 => Err(Error::NotReplaced(self.scope.range.to_string())),
-            Err(Refusal::NoBase) if existing == ExistingKeys::Merge => Err(Error::OtherBase),
+            Err(Refusal::NoBase) if self.restored_ts != 0 => Err(Error::OtherBase),
             Err(Refusal::NotEmpty) => Err(Error::NotEmpty(self.scope.range.to_string())),
             Err(Refusal::NoBase) => Err(Error::NoBase(since)),
         }
+    }
+
+    /// Notes in the record of the last restore whether others have written to its range since.
+    async fn review(&self, last: &mut Record, placement: &Placement) -> Result<()> {
+        let has_changed = Box::pin(self.has_changed_since(placement, last.written_ts)).await?;
+        // A base may be restored days before its next incremental backup, while an interrupted restore holds GC back.
+        last.has_other_keys |= has_changed.unwrap_or(!last.is_finished && last.written_ts != 0);
+        last.has_other_keys |= last.is_finished && !last.skipped.is_empty();
+        if has_changed.is_none() && !last.has_other_keys && self.restored_ts != 0 {
+            self.progress
+                .note("warning: cannot tell whether the range has changed since the last restore; any changes stay");
+        }
+        Ok(())
     }
 
     fn check_replaceable(&self) -> Result<()> {
@@ -161,7 +212,7 @@ fn decide(manifest: &Manifest, last: Option<Record>, is_empty: bool, is_allowed:
         Some(last) if is_incremental && is_base(&last) => {
             Ok(Record { was_left_empty: is_empty, has_other_keys: last.has_other_keys, ..new })
         }
-        _ if is_allowed => Ok(Record { has_other_keys: !is_incremental, ..new }),
+        _ if is_allowed => Ok(Record { has_other_keys: true, ..new }),
         _ => Err(if is_incremental { Refusal::NoBase } else { Refusal::NotEmpty }),
     }
 }
@@ -176,9 +227,6 @@ mod tests {
     fn only_an_empty_range_an_interrupted_run_or_a_base_admits_a_restore() {
         let last = |digest: &'static str, source, backup_ts, is_finished| {
             Some(Record {
-                restored_ts: 0,
-                chain_start: 0,
-                has_other_keys: false,
                 digest: digest.into(),
                 source,
                 backup_ts,
@@ -186,7 +234,7 @@ mod tests {
                 loaded_pieces: 3,
                 is_finished,
                 was_left_empty: digest == "empty",
-                keyspace_match: String::new(),
+                ..Record::default()
             })
         };
         // The backup is "new", of cluster 1 at timestamp 20. The result is whether it is exclusive, and where it starts.

@@ -1,184 +1,127 @@
-//! Finds the newest row of each key, in key order and with bounded memory.
-//!
-//! Sorted runs go to one temporary file, which has no name and is encrypted with a key that is never stored. Its I/O blocks.
+//! Finds the newest row of each key, in key order, with bounded memory and on all threads of the blocking pool.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
+use std::collections::VecDeque;
+use std::io;
 
-use backup_log::{Keys, pack, unpack};
 use bytes::Bytes;
 use encryption::{Encryption, Method};
-use prost::Message as _;
-use proto::backup::{CompressionType, DataFileInfo};
-use proto::cdcpb::event::{Entries, Row};
+use executor::{Class, Task};
 
+use super::runs::{Merge, SAMPLE_BYTES, SortedRun};
 use crate::{Error, Result};
 
-/// The merge has one block of each run in memory.
-const BLOCK_BYTES: usize = 256 << 10;
+/// This many files of one level are merged into one of the next, which bounds the open files and their blocks.
+const FAN_IN: usize = 64;
+/// The size of the regions that are split off for the rows.
+const REGION_BYTES: u64 = 96 << 20;
 
 pub(super) struct Sorter {
     encryption: Encryption,
-    file: File,
-    file_bytes: u64,
-    /// The unread blocks of each run, last first.
-    runs: Vec<Vec<DataFileInfo>>,
-    rows: BTreeMap<Bytes, Row>,
+    threads: usize,
+    /// The runs in memory, their size, and the size at which they are spilled.
+    runs: Vec<SortedRun>,
     bytes: usize,
     bytes_max: usize,
-}
-
-/// The merge of all runs.
-pub(super) struct Sorted {
-    sorter: Sorter,
-    /// The first unread row of each run, by key and run.
-    heads: BTreeMap<(Bytes, usize), Row>,
-    blocks: Vec<std::vec::IntoIter<Row>>,
-    unread_bytes: u64,
-}
-
-/// Returns about the memory of a row in a map.
-fn weight(row: &Row) -> usize {
-    2 * size_of::<Row>() + row.key.len() + row.value.len()
+    /// The running spills, each with the level of its result.
+    jobs: VecDeque<(usize, Task<io::Result<SortedRun>>)>,
+    levels: Vec<Vec<SortedRun>>,
 }
 
 impl Sorter {
-    pub(super) fn new(bytes_max: usize) -> Result<Sorter> {
-        let file = tempfile::tempfile().map_err(Error::Temporary)?;
+    pub(super) fn new(memory_bytes: usize, threads: usize) -> Sorter {
         let encryption = Encryption::default().with_temporary_key(Method::Aes256Ctr);
-        Ok(Sorter { encryption, file, file_bytes: 0, runs: Vec::new(), rows: BTreeMap::new(), bytes: 0, bytes_max })
+        let (runs, jobs, levels) = Default::default();
+        Sorter { encryption, threads, runs, bytes: 0, bytes_max: memory_bytes / (threads + 1), jobs, levels }
     }
 
-    pub(super) fn add(&mut self, mut row: Row) -> Result<()> {
-        // A slice would keep its whole part in memory.
-        row.value = Bytes::copy_from_slice(&row.value);
-        self.bytes += weight(&row);
-        match self.rows.entry(row.key.clone()) {
-            Entry::Vacant(slot) => drop(slot.insert_entry(row)),
-            Entry::Occupied(other) if other.get().commit_ts >= row.commit_ts => self.bytes -= weight(&row),
-            Entry::Occupied(mut older) => self.bytes -= weight(&older.insert(row)),
-        }
-        if self.bytes >= self.bytes_max { self.spill() } else { Ok(()) }
-    }
-
-    fn spill(&mut self) -> Result<()> {
-        let (mut rows, mut run) = (std::mem::take(&mut self.rows).into_values(), Vec::new());
-        while rows.len() > 0 {
-            let block = Entries { entries: take(BLOCK_BYTES, || Ok(rows.next()))? };
-            let mut info = DataFileInfo {
-                compression_type: CompressionType::Zstd.into(),
-                range_offset: self.file_bytes,
-                ..Default::default()
-            };
-            let mut stored = pack(block.encode_to_vec(), &Keys::default(), &mut info)?;
-            self.encryption.encrypt_record(&mut stored);
-            self.file.write_all_at(&stored, self.file_bytes).map_err(Error::Temporary)?;
-            self.file_bytes += stored.len() as u64;
-            run.push(info);
-        }
-        run.reverse();
+    pub(super) async fn add(&mut self, run: SortedRun) -> Result<()> {
+        self.bytes += size_of::<SortedRun>() + run.bytes as usize;
         self.runs.push(run);
-        self.bytes = 0;
+        if self.bytes >= self.bytes_max {
+            self.wait_for_jobs(self.threads - 1).await?;
+            let runs = std::mem::take(&mut self.runs);
+            self.spill(runs, 0);
+            self.bytes = 0;
+        }
         Ok(())
     }
 
-    pub(super) fn finish(mut self) -> Result<Sorted> {
-        self.spill()?;
-        let (count, unread_bytes) = (self.runs.len(), self.runs.iter().flatten().map(|block| block.length).sum());
-        let mut sorted =
-            Sorted { sorter: self, heads: BTreeMap::new(), blocks: vec![Default::default(); count], unread_bytes };
-        (0..count).try_for_each(|run| sorted.advance(run)).map(|()| sorted)
-    }
-}
-
-impl Sorted {
-    /// Returns about the size of the rows that are left, including outdated ones.
-    pub(super) fn unread_bytes(&self) -> u64 {
-        self.unread_bytes
+    fn spill(&mut self, runs: Vec<SortedRun>, level: usize) {
+        let encryption = self.encryption.clone();
+        let job = executor::blocking(Class::Foreground, move || SortedRun::spill(runs, encryption));
+        self.jobs.push_back((level, executor::spawn_local(Class::Foreground, job)));
     }
 
-    /// Returns about `bytes` of rows, or none at the end.
-    pub(super) fn next_batch(&mut self, bytes: usize) -> Result<Vec<Row>> {
-        take(bytes, || self.next_row())
-    }
-
-    fn next_row(&mut self) -> Result<Option<Row>> {
-        let mut newest: Option<Row> = None;
-        while let Some(head) =
-            self.heads.first_entry().filter(|head| newest.as_ref().is_none_or(|row| row.key == head.key().0))
-        {
-            let ((_, run), row) = head.remove_entry();
-            self.unread_bytes -= row.encoded_len() as u64;
-            self.advance(run)?;
-            newest = newest.filter(|other| other.commit_ts >= row.commit_ts).or(Some(row));
+    /// Waits until at most `left` are running. The spills from memory come first, because they are short.
+    async fn wait_for_jobs(&mut self, left: usize) -> Result<()> {
+        while self.jobs.len() > left {
+            let has_many_merges = self.jobs.iter().filter(|(level, _)| *level > 0).count() > self.threads / 2;
+            let next = self.jobs.iter().position(|(level, _)| *level == 0 || has_many_merges).unwrap_or(0);
+            let (level, job) = self.jobs.remove(next).expect("the queue is not empty");
+            self.levels.resize_with(self.levels.len().max(level + 1), Vec::new);
+            self.levels[level].push(job.await.map_err(Error::Temporary)?);
+            if self.levels[level].len() == FAN_IN {
+                let runs = std::mem::take(&mut self.levels[level]);
+                self.spill(runs, level + 1);
+            }
         }
-        Ok(newest)
-    }
-
-    fn advance(&mut self, run: usize) -> Result<()> {
-        if self.blocks[run].len() == 0
-            && let Some(info) = self.sorter.runs[run].pop()
-        {
-            let mut stored = vec![0; info.range_length as usize + encryption::TRAILER_BYTES];
-            self.sorter.file.read_exact_at(&mut stored, info.range_offset).map_err(Error::Temporary)?;
-            self.sorter.encryption.decrypt_record(&mut stored).map_err(|error| Error::Temporary(error.into()))?;
-            let block = Entries::decode(unpack(stored.into(), &Keys::default(), &info)?);
-            self.blocks[run] = block.expect("its checksum is right").entries.into_iter();
-        }
-        self.heads.extend(self.blocks[run].next().map(|row| ((row.key.clone(), run), row)));
         Ok(())
     }
-}
 
-fn take(bytes_max: usize, mut next: impl FnMut() -> Result<Option<Row>>) -> Result<Vec<Row>> {
-    let (mut rows, mut bytes) = (Vec::new(), 0);
-    while bytes < bytes_max
-        && let Some(row) = next()?
-    {
-        bytes += weight(&row);
-        rows.push(row);
+    /// Also returns keys that divide the rows into regions.
+    pub(super) async fn finish(mut self) -> Result<(Merge, Vec<Bytes>)> {
+        self.wait_for_jobs(0).await?;
+        self.runs.extend(self.levels.into_iter().flatten());
+        let mut samples: Vec<Bytes> = self.runs.iter_mut().flat_map(|run| std::mem::take(&mut run.samples)).collect();
+        samples.sort_unstable();
+        Ok((
+            Merge::new(self.runs),
+            samples.into_iter().step_by((REGION_BYTES / SAMPLE_BYTES) as usize).skip(1).collect(),
+        ))
     }
-    Ok(rows)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use proto::cdcpb::event::Row;
+
+    use super::super::batch::Batch;
     use super::*;
 
-    #[test]
-    fn spilled_rows_are_encrypted() -> Result<()> {
-        let (mut sorter, mut value) = (Sorter::new(1)?, vec![0; 64]);
-        base::Prng::new(1).fill(&mut value);
-        sorter.add(Row { key: "key".into(), value: value.clone().into(), ..Row::default() })?;
-        let mut stored = vec![0; sorter.file_bytes as usize];
-        sorter.file.read_exact_at(&mut stored, 0).map_err(Error::Temporary)?;
-        assert!(stored.len() > value.len() && !stored.windows(16).any(|window| *window == value[24..40]));
-        Ok(())
+    /// Many keys differ only after their first 16 bytes, or in their trailing zeros.
+    fn key(number: u64) -> String {
+        format!("key{}{}{}", number / 100, "\0".repeat(number as usize % 20), "x".repeat(number as usize / 20 % 5))
+    }
+
+    fn row((key, commit_ts): (String, u64)) -> Row {
+        let value = vec![1; commit_ts as usize].into();
+        Row { key: key.into(), commit_ts, expire_ts_unix_secs: commit_ts, op_type: 1, value, ..Row::default() }
     }
 
     #[test]
     fn any_memory_gives_the_newest_row_of_each_key() -> Result<()> {
-        for bytes_max in [5000, 3 * BLOCK_BYTES, usize::MAX] {
-            let (mut prng, mut sorter, mut newest) = (base::Prng::new(1), Sorter::new(bytes_max)?, BTreeMap::new());
-            let row = |(key, commit_ts): (String, u64)| Row {
-                key: key.into(),
-                commit_ts,
-                value: vec![1; commit_ts as usize].into(),
-                ..Row::default()
-            };
-            for _ in 0..10_000 {
-                let (key, ts) = (prng.below(3000).to_string(), prng.below(200));
-                newest.entry(key.clone()).and_modify(|other| *other = ts.max(*other)).or_insert(ts);
-                sorter.add(row((key, ts)))?;
+        executor::run_one(executor::IoChoice::Epoll, async || {
+            for (bytes_max, threads) in [(5000, 1), (5000, 3), (1 << 20, 2), (usize::MAX, 2)] {
+                let (mut prng, mut sorter, mut newest) =
+                    (base::Prng::new(1), Sorter::new(bytes_max, threads), BTreeMap::new());
+                for _ in 0..200 {
+                    let drawn = [(); 50].map(|()| (key(prng.below(3000)), prng.below(200)));
+                    for (key, ts) in drawn.clone() {
+                        newest.entry(key).and_modify(|other| *other = ts.max(*other)).or_insert(ts);
+                    }
+                    sorter.add(SortedRun::of(&drawn.map(row))).await?;
+                }
+                let (mut merge, _) = sorter.finish().await?;
+                let mut batch = Batch::new(7, 0);
+                while merge.visit(9000, |record| batch.push(record.key(), record.change())).expect("readable") {}
+                let decode =
+                    |rows| proto::rpc::decode::<backup_log::WriteRowsRequest>(batch.request(Default::default(), rows));
+                let rows = [0..5, 5..batch.count()].into_iter().flat_map(|rows| decode(rows).expect("a request").rows);
+                assert!(rows.eq(newest.into_iter().map(|pair| Row { start_ts: 7, commit_ts: 7, ..row(pair) })));
             }
-            let mut sorted = sorter.finish()?;
-            assert_eq!(
-                [sorted.next_batch(9000)?, sorted.next_batch(usize::MAX)?].concat(),
-                newest.into_iter().map(row).collect::<Vec<_>>()
-            );
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }

@@ -21,9 +21,9 @@ use proto::cdcpb::{self, ChangeDataClient, ChangeDataEvent, ChangeDataRequest};
 use proto::kvrpcpb::ScanLockRequest;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use crate::{Attempt, Client, Error, Extent, Failure, KeyRange, LockPolicy, Region};
-pub use sorter::Change;
+use crate::{Attempt, Client, Error, Extent, Extras, Failure, KeyRange, LockPolicy, Region};
 use sorter::Sorter;
+pub use sorter::{Change, DeletedRange};
 use subscription::Subscription;
 
 /// The version of TiCDC whose protocol this speaks.
@@ -57,6 +57,8 @@ pub struct FeedOptions {
     pub checkpoint: u64,
     /// Memory for sorting. A larger backlog is read in several passes.
     pub sort_bytes: usize,
+    /// The further kinds of changes. TiKV and release 0.3.0 send none.
+    pub extras: Extras,
 }
 
 /// The changes of a range. The caller must hold GC back at [`resolved`](Self::resolved).
@@ -73,6 +75,8 @@ pub struct ChangeFeed<'a> {
     retry_at: Instant,
     request_id: u64,
     sorter: Sorter,
+    /// By region: the scans for the locks of subscriptions that have ended as congested.
+    congested: BTreeMap<u64, ScanLockRequest>,
     resolving: Option<Resolving<'a>>,
     last_failure: Option<String>,
 }
@@ -89,6 +93,7 @@ impl<'a> ChangeFeed<'a> {
             retry_at: executor::now(),
             request_id: 0,
             sorter: Sorter::new(options.sort_bytes),
+            congested: BTreeMap::new(),
             resolving: None,
             last_failure: None,
             options,
@@ -98,6 +103,11 @@ impl<'a> ChangeFeed<'a> {
     /// Returns the timestamp up to which all changes have been returned.
     pub fn resolved(&self) -> u64 {
         self.options.checkpoint
+    }
+
+    /// Returns whether the feed has ever needed more than its first subscriptions.
+    pub fn was_interrupted(&self) -> bool {
+        self.request_id > 1 || !self.gaps.is_empty()
     }
 
     /// Returns the last obstacle since the feed has advanced.
@@ -185,6 +195,9 @@ impl<'a> ChangeFeed<'a> {
             Entry::Vacant(slot) => {
                 let mut cx = CallContext::default();
                 cx.metadata.push("features", "stream-multiplexing");
+                let Extras { range_deletes, imports } = self.options.extras;
+                let headers = [range_deletes.then_some(Extras::RANGE_DELETES), imports.then_some(Extras::IMPORTS)];
+                headers.into_iter().flatten().for_each(|name| cx.metadata.push(name, "1"));
                 slot.insert(ChangeDataClient::new(self.client.channel(store).await?).event_feed_v2(cx).await?)
             }
         };
@@ -249,6 +262,9 @@ impl<'a> ChangeFeed<'a> {
                     }
                 }
                 Some(Event::Error(error)) => {
+                    if error.congested.is_some() {
+                        self.congested.extend(scan_of(part.get(), &self.options.range).map(|scan| (region_id, scan)));
+                    }
                     self.last_failure = Some(format!("region {region_id} {}", retryable_cause(error)?));
                     let part = part.remove();
                     self.gaps.push((part.range, part.resolved));
@@ -265,16 +281,14 @@ impl<'a> ChangeFeed<'a> {
 
     /// Finishes the transactions of dead clients, which would hold the feed up until a reader met their locks.
     fn resolve_locks(&mut self) -> Option<Resolving<'a>> {
-        let mut scans = Vec::new();
+        let mut scans: Vec<_> = std::mem::take(&mut self.congested).into_values().collect();
         for part in self.subscriptions.values_mut().filter(|part| executor::now().since(part.advanced_at) > LOCK_WAIT) {
             let Some((start_ts, key)) = part.prewrites.keys().next().filter(|(ts, _)| *ts <= part.resolved) else {
                 continue;
             };
             part.advanced_at = executor::now();
             self.last_failure = Some(format!("transaction {start_ts} has locked \"{}\"", key.escape_ascii()));
-            let max_version = part.prewrites.keys().next_back().map_or(0, |(ts, _)| *ts);
-            let (start_key, end_key) = (key.clone(), self.options.range.end.clone());
-            scans.push(ScanLockRequest { start_key, end_key, max_version, limit: LOCKS_PER_CHECK, context: None });
+            scans.extend(scan_of(part, &self.options.range));
         }
         if scans.is_empty() {
             return None;
@@ -298,6 +312,12 @@ impl<'a> ChangeFeed<'a> {
         self.client.forget_addresses();
         Ok(())
     }
+}
+
+/// Returns the scan that begins at a subscription's oldest lock.
+fn scan_of(part: &Subscription, range: &KeyRange) -> Option<ScanLockRequest> {
+    let (start_key, max_version) = (part.prewrites.keys().next()?.1.clone(), part.prewrites.keys().next_back()?.0);
+    Some(ScanLockRequest { start_key, end_key: range.end.clone(), max_version, limit: LOCKS_PER_CHECK, context: None })
 }
 
 /// Returns the region in which `range` starts.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-/// A committed put or delete.
+/// A committed put or delete, or a range delete.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Change {
     /// The commit timestamp, or the version of a raw key.
@@ -17,6 +17,17 @@ pub struct Change {
     pub old_value: Bytes,
     /// When a raw value expires, in Unix seconds; 0 for never.
     pub expires: u64,
+    /// Set if all keys of a range are deleted, which starts at `key`.
+    pub range: Option<Box<DeletedRange>>,
+}
+
+/// The rest of a range delete. It may come in several parts with one timestamp.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DeletedRange {
+    /// The key after the range; empty if unbounded.
+    pub end: Bytes,
+    /// Set if the feed may lack changes of these keys between this timestamp and the delete, which has removed them.
+    pub intact_until: Option<u64>,
 }
 
 impl Change {

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 
 use base::Instant;
 use bytes::Bytes;
+use cdc::RangeDelete;
 use proto::cdcpb::event::row::OpType;
 use proto::cdcpb::event::{LogType, Row};
 
-use super::Change;
+use super::{Change, DeletedRange};
 use crate::KeyRange;
 
 pub(super) struct Subscription {
@@ -49,6 +50,9 @@ impl Subscription {
     /// Returns the change that `row` completes, or describes the rule that it breaks.
     pub(super) fn on_row(&mut self, row: &Row) -> Result<Option<Change>, String> {
         let violation = |what| format!("the commit of \"{}\" at {} {what}", row.key.escape_ascii(), row.commit_ts);
+        if let Some(delete) = RangeDelete::of_row(row) {
+            return self.on_range_delete(&delete);
+        }
         let change = match row.r#type() {
             LogType::Committed => copy(row),
             kind @ (LogType::Commit | LogType::Rollback)
@@ -94,11 +98,23 @@ impl Subscription {
             _ => Ok(Some(change)),
         }
     }
+
+    fn on_range_delete(&self, delete: &RangeDelete) -> Result<Option<Change>, String> {
+        let keys = KeyRange::new(&delete.start, &delete.end).intersect(&self.range).and_then(|part| part.user_keys());
+        let (Some(keys), ts) = (keys.filter(|_| delete.ts > self.checkpoint), delete.ts) else { return Ok(None) };
+        if delete.is_unknown {
+            return Err(format!("the store no longer knows the range deletes in {keys} up to {ts}; start from there"));
+        } else if ts <= self.resolved {
+            return Err(format!("the delete of {keys} at {ts} follows its resolved timestamp"));
+        }
+        let range = Some(Box::new(DeletedRange { end: keys.end, intact_until: delete.intact_until }));
+        Ok(Some(Change { commit_ts: ts, key: keys.start, range, ..Change::default() }))
+    }
 }
 
 /// A slice would keep its whole response in memory.
 fn copy(row: &Row) -> Change {
     let [key, value, old_value] = [&row.key, &row.value, &row.old_value].map(|bytes| Bytes::copy_from_slice(bytes));
     let value = (row.op_type() == OpType::Put).then_some(value);
-    Change { commit_ts: row.commit_ts, key, value, old_value, expires: row.expire_ts_unix_secs }
+    Change { commit_ts: row.commit_ts, key, value, old_value, expires: row.expire_ts_unix_secs, range: None }
 }

@@ -77,6 +77,7 @@ fn pairs(leader_state: &LeaderState, prefixes: &[&str]) -> Vec<KeyValue> {
     let pairs = records.map(|(key, record)| KeyValue {
         key: Bytes::copy_from_slice(key),
         value: record.value.clone(),
+        mod_revision: record.mod_revision,
         ..Default::default()
     });
     pairs.collect()

@@ -147,12 +147,12 @@ fn write_op(request: &[u8], cmd_type: i32) -> Result<Option<WriteOp<&[u8]>>, Dec
         Ok(CmdType::Get | CmdType::Snap | CmdType::ReadIndex) => return Ok(None),
         _ => return Err(DecodeError::Unsupported(cmd_type)),
     };
-    let Body { cf, key, value_or_end, notify_only } = body(request, body_tag)?;
+    let Body { cf, key, value_or_end, notify_only, ts } = body(request, body_tag)?;
     let cf = CfName::from_wire(cf).ok_or_else(|| DecodeError::UnknownCf(String::from_utf8_lossy(cf).into()))?;
     Ok(Some(match body_tag {
         field::PUT => WriteOp::Put { cf, key, value: value_or_end },
         field::DELETE => WriteOp::Delete { cf, key },
-        _ => WriteOp::DeleteRange { cf, start: key, end: value_or_end, notify_only },
+        _ => WriteOp::DeleteRange { cf, start: key, end: value_or_end, notify_only, ts },
     }))
 }
 
@@ -175,6 +175,7 @@ fn body(request: &[u8], body_tag: u32) -> Result<Body<'_>, DecodeError> {
                 (tag @ field::NOTIFY_ONLY, value) if body_tag == field::DELETE_RANGE => {
                     body.notify_only = value.varint(tag)? != 0;
                 }
+                (tag @ field::TS, value) if body_tag == field::DELETE_RANGE => body.ts = value.varint(tag).unwrap_or(0),
                 _ => {}
             }
         }

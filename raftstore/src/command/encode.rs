@@ -87,14 +87,14 @@ struct Request<'a> {
 impl<'a> Request<'a> {
     #[inline]
     fn new(op: WriteOp<&'a [u8]>) -> Request<'a> {
-        let (cmd_type, body_tag, cf, key, value_or_end, notify_only) = match op {
-            WriteOp::Put { cf, key, value } => (CmdType::Put, field::PUT, cf, key, value, false),
-            WriteOp::Delete { cf, key } => (CmdType::Delete, field::DELETE, cf, key, &[][..], false),
-            WriteOp::DeleteRange { cf, start, end, notify_only } => {
-                (CmdType::DeleteRange, field::DELETE_RANGE, cf, start, end, notify_only)
+        let (cmd_type, body_tag, cf, key, value_or_end, notify_only, ts) = match op {
+            WriteOp::Put { cf, key, value } => (CmdType::Put, field::PUT, cf, key, value, false, 0),
+            WriteOp::Delete { cf, key } => (CmdType::Delete, field::DELETE, cf, key, &[][..], false, 0),
+            WriteOp::DeleteRange { cf, start, end, notify_only, ts } => {
+                (CmdType::DeleteRange, field::DELETE_RANGE, cf, start, end, notify_only, ts)
             }
         };
-        let body = Body { cf: cf.wire_name().as_bytes(), key, value_or_end, notify_only };
+        let body = Body { cf: cf.wire_name().as_bytes(), key, value_or_end, notify_only, ts };
         Request { cmd_type: cmd_type as i32, body_tag, body }
     }
 
@@ -105,9 +105,14 @@ impl<'a> Request<'a> {
 
     #[inline]
     fn body_len(&self) -> usize {
-        let Body { cf, key, value_or_end, notify_only } = self.body;
+        let Body { cf, key, value_or_end, notify_only, ts } = self.body;
         let flag = if notify_only { encoding::bool::encoded_len(field::NOTIFY_ONLY, &true) } else { 0 };
-        bytes_len(field::CF, cf) + bytes_len(field::KEY, key) + bytes_len(field::VALUE_OR_END, value_or_end) + flag
+        let stamp = if ts != 0 { encoding::uint64::encoded_len(field::TS, &ts) } else { 0 };
+        bytes_len(field::CF, cf)
+            + bytes_len(field::KEY, key)
+            + bytes_len(field::VALUE_OR_END, value_or_end)
+            + flag
+            + stamp
     }
 
     /// Encodes the request as a field of `RaftCmdRequest`.
@@ -120,6 +125,9 @@ impl<'a> Request<'a> {
         put_bytes(field::VALUE_OR_END, self.body.value_or_end, out);
         if self.body.notify_only {
             encoding::bool::encode(field::NOTIFY_ONLY, &true, out);
+        }
+        if self.body.ts != 0 {
+            encoding::uint64::encode(field::TS, &self.body.ts, out);
         }
     }
 }

@@ -54,7 +54,7 @@ fn to_request(op: &WriteOp) -> Request {
             delete: Some(DeleteRequest { cf: name(cf), key: key.clone() }),
             ..Default::default()
         },
-        WriteOp::DeleteRange { cf, start, end, notify_only } => Request {
+        WriteOp::DeleteRange { cf, start, end, notify_only, .. } => Request {
             cmd_type: CmdType::DeleteRange as i32,
             delete_range: Some(DeleteRangeRequest {
                 cf: name(cf),
@@ -80,7 +80,7 @@ fn random_op(prng: &mut Prng) -> WriteOp {
     match prng.below(3) {
         0 => WriteOp::Put { cf, key, value: random_bytes(prng) },
         1 => WriteOp::Delete { cf, key },
-        _ => WriteOp::DeleteRange { cf, start: key, end: random_bytes(prng), notify_only: prng.one_in(2) },
+        _ => WriteOp::DeleteRange { cf, start: key, end: random_bytes(prng), notify_only: prng.one_in(2), ts: 0 },
     }
 }
 

@@ -41,9 +41,10 @@ base::metrics! {
         Gauge lag_seconds "Age of the latest moment that the log can restore; 0 without a task.";
         Gauge lag_limit_seconds "The lag from which the task needs attention: three flush intervals and a minute.";
         Gauge failing "1 while this node cannot read the changes or write them to the storage.";
+        Gauge uncovered_gap "1 while some keys have a gap in the log, and no full backup from after it.";
         Gauge buffered_bytes "Changes in memory that are not in the storage yet.";
         Counter flushes_total "Flushes that have written files.";
         Counter written_bytes_total "Bytes of the data files that were written.";
-        Counter gaps_total "Imports and range deletions that were recorded as gaps of the log.";
+        Counter gaps_total "Imports and other changes that were recorded as gaps of the log.";
     }
 }

@@ -28,8 +28,16 @@ const DOUBLINGS_MAX: u32 = 6;
 /// Follows the safe points until the node stops.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
-    let mut watcher =
-        Watcher { node: &node, host: &host, pd: &pd, newest_ts: 0, sent: None, floor: 0, seen: (0, executor::now()) };
+    let mut watcher = Watcher {
+        node: &node,
+        host: &host,
+        pd: &pd,
+        newest_ts: 0,
+        sent: None,
+        floor: 0,
+        stop_revision: 0,
+        seen: (0, executor::now()),
+    };
     let mut review = Review::default();
     loop {
         let step = async {
@@ -55,6 +63,7 @@ struct Watcher<'a> {
     sent: Option<(GcPoints, GcPoints)>,
     /// The cluster's safe point that the cores have, or 0 if it was in the future and so awaits a reset.
     floor: u64,
+    stop_revision: i64,
     /// The record's revision, and when this node first saw it.
     seen: (i64, Instant),
 }
@@ -64,6 +73,7 @@ impl Watcher<'_> {
     async fn poll(&mut self) -> Result<(GcPoints, Clearance), PdClientError> {
         let config = &self.node.config;
         let safe_points = self.pd.gc_safe_points(config.api == ApiMode::V2).await?;
+        Box::pin(super::switch::follow(self.host, self.pd, &mut self.stop_revision)).await?;
         let (mut record, revision) = self.pd.clearance().await?;
         if revision != self.seen.0 {
             self.seen = (revision, executor::now());

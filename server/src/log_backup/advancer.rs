@@ -1,19 +1,20 @@
 //! Advances the global checkpoint of a native task to the lowest one that the stores report, and writes the index.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use backup_log::{Checkpoints, INDEX_DIR, INDEX_SUFFIX, Index, seal};
+use backup_log::{Checkpoints, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, LOCK_NOTICE, seal};
+use base::{Instant, TimeStamp};
 use bytes::Bytes;
 use client::Attempt;
 use executor::{Class, Notify};
-use external_storage::Storage;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use proto::kvrpcpb::KeyRange;
 use proto::logbackup::{LogBackupClient, SubscribeFlushEventRequest, SubscribeFlushEventResponse};
 use proto::rpc::{CallContext, decode};
+use shard::GapSwitch;
 
 use super::run::{Activity, Outcome, Run, TICK};
 use super::service::ADVANCER;
@@ -22,16 +23,29 @@ use super::service::ADVANCER;
 const PAUSE: Duration = Duration::from_millis(250);
 /// A stream that is silent for this long beyond the flush interval is opened again.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// How often the lock file is written again, so that a rule that expires old objects spares it.
+const LOCK_RENEWAL: Duration = Duration::from_secs(3600);
+/// For the operations that an absent store has begun at the end of its lease.
+const LEASE_MARGIN: Duration = Duration::from_secs(5);
 
 struct Advancer<'a> {
     run: &'a Run<'a>,
     /// The encoded responses that are not merged yet.
     reports: RefCell<Vec<Bytes>>,
     reported: Notify,
+    started: Instant,
+    /// The last renewal of the lock file, as the checkpoint of its time.
+    locked_at: Cell<u64>,
 }
 
 pub(super) async fn run(run: &Run<'_>) {
-    let advancer = Advancer { run, reports: RefCell::default(), reported: Notify::new() };
+    let advancer = Advancer {
+        run,
+        reports: RefCell::default(),
+        reported: Notify::new(),
+        started: executor::now(),
+        locked_at: run.task.info.start_ts.into(),
+    };
     futures_util::join!(Box::pin(advancer.listen()), Box::pin(advancer.advance()));
 }
 
@@ -72,8 +86,11 @@ impl Advancer<'_> {
     }
 
     async fn advance(&self) {
-        let (run, mut checkpoints, mut storage, mut written) = (self.run, Checkpoints::default(), None, 0);
-        let _clear = scopeguard::guard((), |()| run.set_failure(Activity::Checkpoint, None));
+        let (run, mut checkpoints, mut written) = (self.run, Checkpoints::default(), 0);
+        let _clear = scopeguard::guard((), |()| {
+            run.set_failure(Activity::Checkpoint, None);
+            run.set_delay(Activity::Checkpoint, None);
+        });
         loop {
             let _ = executor::timeout(TICK, self.reported.notified()).await;
             let (reports, ranges) = (self.reports.take(), run.ranges());
@@ -92,28 +109,45 @@ impl Advancer<'_> {
             };
             let lowest;
             (lowest, checkpoints) = executor::blocking(Class::Background, merge).await;
-            let (task, mut failure) = (run.current(), None);
+            let (task, mut failure, mut delay) = (run.current(), None, None);
             let checkpoint = lowest.max(task.checkpoint);
             if checkpoint > written.max(task.stored_checkpoint) {
-                match Box::pin(self.publish(&mut storage, checkpoint)).await {
-                    Ok(()) => written = checkpoint,
+                match Box::pin(self.publish(checkpoint)).await {
+                    Ok(None) => written = checkpoint,
+                    Ok(Some(store)) => {
+                        delay = Some(format!("store {store} has not started the task; it is down, or not upgraded"))
+                    }
                     Err(error) => failure = Some(error.to_string()),
                 }
+            } else if task.lag(executor::unix_time().millis()) > 2 * run.flush_interval() + SILENCE_MAX {
+                delay = Box::pin(self.describe_lowest(&checkpoints, lowest)).await;
             }
             run.set_failure(Activity::Checkpoint, failure);
+            run.set_delay(Activity::Checkpoint, delay);
             executor::sleep(PAUSE).await;
         }
     }
 
+    /// Names the first region that holds the checkpoint at `lowest`.
+    async fn describe_lowest(&self, checkpoints: &Checkpoints, lowest: u64) -> Option<String> {
+        let key = self.run.ranges().iter().find_map(|(start, end)| checkpoints.first_at(start, end, lowest))?;
+        let (region, leader) = self.run.client.pd.region(key).await.ok()??;
+        let place =
+            leader.map_or("has no leader".into(), |leader| format!("was last led by store {}", leader.store_id));
+        Some(format!("region {}, which {place}, reports no later checkpoint", region.id))
+    }
+
+    /// Returns a store for which the log waits before it begins.
+    ///
     /// The records are read last. They then count every flush below the checkpoint, and a later gap starts above it.
-    async fn publish(&self, storage: &mut Option<Storage>, checkpoint: u64) -> Outcome<()> {
+    async fn publish(&self, checkpoint: u64) -> Outcome<Option<u64>> {
         let (run, pd, task) = (self.run, &self.run.client.pd, &self.run.task);
         pd.raise_log_checkpoint(task, None, checkpoint).await?;
         let records: Index = pd.log_records(task).await?;
         if records.since == 0 {
             return self.begin_window(&records).await;
         } else if checkpoint < records.since {
-            return Ok(());
+            return Ok(None);
         }
         let index = Index {
             checkpoint,
@@ -121,26 +155,44 @@ impl Advancer<'_> {
             is_api_v2: run.is_api_v2(),
             ranges: task.ranges.iter().cloned().map(|(start_key, end_key)| KeyRange { start_key, end_key }).collect(),
             keyspaces: if run.is_api_v2() { run.client.keyspaces().await? } else { Default::default() },
+            backups: Vec::new(),
             ..records
         };
-        let storage = match storage {
-            Some(storage) => storage,
-            unopened => unopened.insert(run.open_storage().await?),
-        };
-        run.check_storage(storage).await?;
+        let (storage, (path, contents)) = (run.checked_storage().await?, index.checkpoint_file());
+        storage.put(&path, contents).await?;
         let path = format!("{INDEX_DIR}{}{INDEX_SUFFIX}", run.store());
         storage.put(&path, seal(&path, &index)).await?;
-        Ok(pd.raise_log_checkpoint(task, Some(run.store()), checkpoint).await?)
+        if Duration::from_millis(TimeStamp(checkpoint.saturating_sub(self.locked_at.get())).millis()) >= LOCK_RENEWAL {
+            storage.put(LOCK_FILE, LOCK_NOTICE.into()).await?;
+            self.locked_at.set(checkpoint);
+        }
+        pd.raise_log_checkpoint(task, Some(run.store()), checkpoint).await?;
+        Ok(None)
     }
 
-    /// The log is complete only from the moment at which every store records its gaps.
-    async fn begin_window(&self, records: &Index) -> Outcome<()> {
+    /// The log is complete only from the moment at which every store records its gaps. Returns one that may not.
+    async fn begin_window(&self, records: &Index) -> Outcome<Option<u64>> {
         let client = &self.run.client;
-        if let Some(store) = client.data_stores().await?.into_iter().find(|store| !records.stores.contains(store)) {
-            return Err(format!("store {store} has not started the task; it must be up, and upgraded").into());
+        for store in client.data_stores().await?.into_iter().filter(|store| !records.stores.contains(store)) {
+            if !self.is_away(store).await {
+                return Ok(Some(store));
+            }
         }
         let now = client.timestamp().await?;
         let begin = |record: &mut Index| record.since = if record.since == 0 { now } else { record.since };
-        Ok(client.pd.update_log_record(&self.run.task, "since", begin).await?)
+        client.pd.update_log_record(&self.run.task, "since", begin).await?;
+        Ok(None)
+    }
+
+    /// Returns whether a store does not respond, and must ask PD for the task before its next unlogged change.
+    async fn is_away(&self, store: u64) -> bool {
+        let ask = async || -> Attempt<()> {
+            let client = LogBackupClient::new(self.run.client.channel(store).await?);
+            client.get_last_flush_ts_of_region(CallContext::default(), &Default::default()).await?;
+            Ok(())
+        };
+        self.run.host.node.resources.version_gate.may_send(proto::Level::V0_4)
+            && executor::now().since(self.started) > GapSwitch::LEASE + LEASE_MARGIN
+            && !matches!(executor::timeout(LEASE_MARGIN, Box::pin(ask())).await, Ok(Ok(())))
     }
 }

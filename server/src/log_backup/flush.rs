@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backup_log::{DataFile, FlushId, Index, Keys};
+use backup_log::{DataFile, Flush, FlushId, Gap, Index, Keys, RangeDelete};
 use base::metrics::add;
 use executor::Class;
 use external_storage::{Storage, random_iv};
@@ -16,19 +16,20 @@ use proto::backup::DataFileGroup;
 use service::log_backup::{Chunk, Progress, Recorder};
 use shard::{ApiMode, InjectedBug};
 
-use super::locks;
 use super::run::{Activity, Outcome, Run, TICK};
+use super::{gaps, locks};
 use crate::coordinator::log_task::refresh;
 
 /// The rows of one data file. One job of the blocking pool encodes them, and S3 takes them in one request.
 const FILE_BYTES: usize = 4 << 20;
 const UPLOADS_MAX: usize = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A range delete brings a flush forward, but routine ones do so only this often.
+const EARLY_FLUSH_PAUSE: Duration = Duration::from_secs(10);
 
 struct Flusher<'a> {
     run: &'a Run<'a>,
     recorder: &'a Arc<Recorder>,
-    storage: Storage,
     keys: Arc<Keys>,
     next: FlushId,
     /// The highest timestamp in the files so far.
@@ -37,11 +38,16 @@ struct Flusher<'a> {
 
 /// Records and flushes until it is dropped.
 pub(super) async fn run(run: &Run<'_>) {
-    let (storage, keys, writer) = run.retry(Activity::Flush, async || prepare(run).await).await;
-    let recorder = Recorder::start(run.host, &run.node.config.shard, &run.ranges(), run.current().checkpoint);
+    let (keys, writer) = run.retry(Activity::Flush, async || prepare(run).await).await;
+    let recorder = Recorder::start(
+        run.host,
+        &run.node.config.shard,
+        &run.ranges(),
+        run.current().checkpoint,
+        run.task.is_native(),
+    );
     let recorder = &*scopeguard::guard(recorder, |recorder| recorder.stop());
-    let flusher =
-        Flusher { run, recorder, storage, keys: Arc::new(keys), next: FlushId { writer, number: 0 }, highest: 0 };
+    let flusher = Flusher { run, recorder, keys: Arc::new(keys), next: FlushId { writer, number: 0 }, highest: 0 };
     let observe = async {
         loop {
             recorder.set_global_checkpoint(run.current().checkpoint);
@@ -54,19 +60,19 @@ pub(super) async fn run(run: &Run<'_>) {
 }
 
 /// Checks that the node can run the task. Also returns the id of the writer.
-async fn prepare(run: &Run<'_>) -> Outcome<(Storage, Keys, u64)> {
+async fn prepare(run: &Run<'_>) -> Outcome<(Keys, u64)> {
     if !run.node.config.shard.log_backup.is_enabled {
         return Err("log-backup.enable is false".into());
     } else if run.node.config.api == ApiMode::V1Ttl {
         return Err("the keys of API V1 with TTL have no history".into());
     }
-    let (storage, keys) = (run.open_storage().await?, Keys::of_task(&run.task.info).await?);
-    run.check_storage(&storage).await?;
+    run.checked_storage().await?;
+    let keys = Keys::of_task(&run.task.info).await?;
     if run.task.is_native() {
         run.host.node.resources.gap_switch.wait_for_running().await;
         update_record(run, |record| record.stores = vec![run.store()]).await?;
     }
-    Ok((storage, keys, u128::from_le_bytes(random_iv()?) as u64))
+    Ok((keys, u128::from_le_bytes(random_iv()?) as u64))
 }
 
 async fn update_record(run: &Run<'_>, update: impl FnOnce(&mut Index)) -> Outcome<()> {
@@ -76,9 +82,15 @@ async fn update_record(run: &Run<'_>, update: impl FnOnce(&mut Index)) -> Outcom
 impl Flusher<'_> {
     async fn keep_flushing(mut self) {
         let (state, mut last) = (&self.run.coordinator.log_task, executor::now());
+        let mut early_from = last;
         loop {
             let requested = state.flushes_requested.get();
-            if requested > state.flushes_served.get()
+            let is_early = executor::now() >= early_from && self.recorder.has_range_delete();
+            if is_early {
+                early_from = executor::now() + EARLY_FLUSH_PAUSE;
+            }
+            if is_early
+                || requested > state.flushes_served.get()
                 || self.recorder.is_flush_due()
                 || executor::now().since(last) >= self.run.flush_interval()
             {
@@ -116,27 +128,40 @@ impl Flusher<'_> {
     async fn store(&mut self, chunks: Vec<Chunk>, progress: &Progress) -> bool {
         let (run, id, store) = (self.run, self.next, self.run.store());
         let batches = executor::blocking(Class::Background, move || divide(chunks)).await;
-        let files = run.retry(Activity::Flush, async || self.encode(&batches).await).await;
+        let (files, deletes) = run.retry(Activity::Flush, async || self.encode(&batches).await).await;
+        let (unknown, range_deletes): (Vec<_>, Vec<_>) = deletes.into_iter().partition(|delete| delete.is_unknown);
+        if let Some(gap) = Gap::covering(unknown.into_iter().map(gap_of)) {
+            run.retry(Activity::Flush, async || gaps::add_past(run, gap.clone()).await).await;
+        }
+        if files.is_empty() && range_deletes.is_empty() {
+            return false;
+        }
+        let last_delete = range_deletes.iter().map(|delete| delete.ts).max();
         let resolved_ts = progress.regions.values().map(|(_, ts)| *ts).min().unwrap_or(0);
         let (mut pending, mut groups) = (Vec::new(), Vec::new());
-        for (index, DataFile { contents, group }) in files.into_iter().enumerate() {
+        let crcs = files.iter().flat_map(|file| &file.crcs).copied().collect();
+        for (index, DataFile { contents, group, .. }) in files.into_iter().enumerate() {
             let path = match self.has_bug(InjectedBug::LogFileNamesCollide) {
                 true => format!("v1/{store}/{}-{index}.log", run.current().checkpoint),
                 false => id.data_path(store, index, &group),
             };
-            self.highest = self.highest.max(group.max_ts);
             pending.push((path.clone(), contents));
             groups.push(DataFileGroup { path, min_resolved_ts: resolved_ts, ..group });
         }
+        let flush = Flush { file_groups: groups, range_deletes, earlier_max_ts: Some(self.highest), crcs };
+        self.highest = self.highest.max(flush.period().1);
+        let is_upgraded = run.host.node.resources.version_gate.may_send(proto::Level::V0_4);
         let (highest, pending, attempts) = (self.highest, RefCell::new(pending), std::cell::Cell::new(0));
-        let (path, metadata) =
-            executor::blocking(Class::Background, move || id.metadata(store, resolved_ts, highest, groups)).await;
+        let (path, metadata) = executor::blocking(Class::Background, move || {
+            id.metadata(store, (resolved_ts, highest), flush, is_upgraded)
+        })
+        .await;
         let upload = async || {
             add(&attempts, 1);
-            run.check_storage(&self.storage).await?;
-            self.upload(&pending).await?;
-            self.storage.put(&path, metadata.clone()).await?;
-            self.record_flush().await
+            let storage = run.checked_storage().await?;
+            self.upload(&storage, &pending).await?;
+            storage.put(&path, metadata.clone()).await?;
+            self.record_flush(last_delete).await
         };
         run.retry(Activity::Flush, upload).await;
         add(&run.coordinator.log_task.metrics.flushes_total, 1);
@@ -145,23 +170,27 @@ impl Flusher<'_> {
         attempts.get() > 1
     }
 
-    async fn encode(&self, batches: &[Arc<[Chunk]>]) -> Outcome<Vec<DataFile>> {
+    async fn encode(&self, batches: &[Arc<[Chunk]>]) -> Outcome<(Vec<DataFile>, Vec<RangeDelete>)> {
         let (is_api_v2, compression) = (self.run.is_api_v2(), self.run.task.info.compression_type);
         let jobs = stream::iter(batches.iter().cloned()).map(|batch| {
             let keys = self.keys.clone();
             executor::blocking(Class::Background, move || {
                 let rows = batch.iter().flat_map(|chunk| chunk.rows().into_iter().map(|row| (chunk.region(), row)));
-                DataFile::build(rows, is_api_v2, compression, &keys)
+                let mut deletes = Vec::new();
+                let rows =
+                    rows.filter(|(_, row)| RangeDelete::of_row(row).map(|delete| deletes.push(delete)).is_none());
+                DataFile::build(rows, is_api_v2, compression, &keys).map(|files| (files, deletes))
             })
         });
-        Ok(jobs.buffered(executor::cores().div_ceil(4)).try_concat().await?)
+        let (files, deletes): (Vec<_>, Vec<_>) = jobs.buffered(executor::cores().div_ceil(4)).try_collect().await?;
+        Ok((files.into_iter().flatten().collect(), deletes.concat()))
     }
 
     /// Writes files, and removes each from `pending` once it is durable.
-    async fn upload(&self, pending: &RefCell<Vec<(String, bytes::Bytes)>>) -> Outcome<()> {
+    async fn upload(&self, storage: &Storage, pending: &RefCell<Vec<(String, bytes::Bytes)>>) -> Outcome<()> {
         let files = pending.borrow().clone();
         let uploads = stream::iter(files).map(async |(path, contents)| {
-            self.storage.put(&path, contents.clone()).await?;
+            storage.put(&path, contents.clone()).await?;
             add(&self.run.coordinator.log_task.metrics.written_bytes_total, contents.len() as u64);
             pending.borrow_mut().retain(|(other, _)| *other != path);
             Ok(())
@@ -170,10 +199,12 @@ impl Flusher<'_> {
     }
 
     /// Counts the flush for the index, so that a restore notices if it is missing.
-    async fn record_flush(&self) -> Outcome<()> {
+    async fn record_flush(&self, last_delete: Option<u64>) -> Outcome<()> {
         let update = |record: &mut Index| {
             record.flushes.insert(self.next.writer, self.next.number + 1);
             record.highest.insert(self.next.writer, self.highest);
+            let deleted = last_delete.max(record.deleted.get(&self.next.writer).copied());
+            record.deleted.extend(deleted.map(|ts| (self.next.writer, ts)));
         };
         if self.run.task.is_native() { update_record(self.run, update).await } else { Ok(()) }
     }
@@ -181,6 +212,12 @@ impl Flusher<'_> {
     fn has_bug(&self, bug: InjectedBug) -> bool {
         self.run.node.config.shard.is_injected(bug)
     }
+}
+
+/// Returns the gap of the range deletes whose records a store has lost.
+fn gap_of(RangeDelete { start, end, ts, intact_until, .. }: RangeDelete) -> Gap {
+    let checkpoint = intact_until.unwrap_or(0);
+    Gap { start, end, checkpoint, started: checkpoint, finished: ts, ..Gap::default() }
 }
 
 /// Divides chunks into files, and keeps those of a region together.

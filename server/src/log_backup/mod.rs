@@ -7,12 +7,14 @@
 //! ```
 
 mod advancer;
+mod coverage;
 mod flush;
 pub(crate) mod gaps;
 mod locks;
 mod owner;
 mod run;
 pub(crate) mod service;
+pub(crate) mod urgent;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,7 +22,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, select};
 use pd_client::LogTask;
-use shard::ApiMode;
+use shard::{ApiMode, TxnMessage};
 
 use crate::Node;
 use crate::coordinator::Coordinator;
@@ -30,18 +32,30 @@ use run::{Run, TICK};
 /// How often a node looks for a new task. A call of the service makes it look at once.
 const IDLE_POLL: Duration = Duration::from_secs(10);
 
+/// A node that does not reach PD for this long hands the first region over, and with it the owner's duties.
+const HANDOVER_DELAY: Duration = Duration::from_secs(10);
+
 /// Runs until the node stops.
 pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     join(poll(&coordinator), Box::pin(run_tasks(&node, &coordinator))).await;
 }
 
 async fn poll(coordinator: &Coordinator) {
-    let state = &coordinator.log_task;
+    let (state, mut reached_at) = (&coordinator.log_task, executor::now());
     loop {
-        if let Err(error) = refresh(coordinator).await {
-            tracing::debug!(%error, "failed to read the log backup task");
+        match refresh(coordinator).await {
+            Ok(_) => reached_at = executor::now(),
+            Err(error) => tracing::debug!(%error, "failed to read the log backup task"),
         }
         let (task, now_ms) = (state.task(), executor::unix_time().millis());
+        if task.is_some()
+            && executor::now().since(reached_at) >= HANDOVER_DELAY
+            && let Ok(host) = coordinator.host()
+            && let Some((first, _)) = coordinator.regions.map().overlapping(base::RegionId(0), b"", &[0]).first()
+        {
+            host.control_lossy(host.route(*first), TxnMessage::NeedsPd(*first));
+        }
+        state.metrics.uncovered_gap.set(task.as_deref().and_then(LogTask::uncovered_gap).is_some().into());
         state.metrics.lag_seconds.set(task.as_ref().map_or(0, |task| task.lag(now_ms).as_secs()));
         state.metrics.lag_limit_seconds.set(task.map_or(0, |task| task.lag_max().as_secs()));
         executor::sleep(TICK).await;
@@ -73,7 +87,9 @@ async fn run_tasks(node: &Node, coordinator: &Coordinator) {
                     futures_util::join!(
                         Box::pin(flush::run(&run)),
                         Box::pin(owner::run(&run)),
-                        Box::pin(run.report_failures())
+                        Box::pin(gaps::archive(&run)),
+                        Box::pin(urgent::run(&run)),
+                        Box::pin(run.report())
                     )
                 };
                 select(changed, Box::pin(work)).await;

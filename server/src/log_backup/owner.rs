@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use futures_util::future::{join, select};
 
-use super::advancer;
 use super::run::{Activity, Run, TICK};
+use super::{advancer, coverage};
 use crate::coordinator::deadlock::leads_first_region;
 
 pub(super) async fn run(run: &Run<'_>) {
@@ -16,7 +16,11 @@ pub(super) async fn run(run: &Run<'_>) {
     loop {
         wait_until(true).await;
         let checkpoints = async {
-            if run.task.is_native() { Box::pin(advancer::run(run)).await } else { copy_checkpoints(run).await }
+            if run.task.is_native() {
+                join(Box::pin(advancer::run(run)), Box::pin(coverage::run(run))).await;
+            } else {
+                copy_checkpoints(run).await;
+            }
         };
         select(Box::pin(wait_until(false)), Box::pin(join(hold_gc(run), checkpoints))).await;
     }
@@ -34,11 +38,11 @@ async fn hold_gc(run: &Run<'_>) {
 
 /// Copies the checkpoints of TiDB's advancer to the storage, where `br restore point` looks for them.
 async fn copy_checkpoints(run: &Run<'_>) {
-    let storage = run.retry(Activity::Checkpoint, async || run.open_storage().await).await;
     let copy = async || {
         let (task, store) = (run.current(), run.store());
         if task.checkpoint > task.stored_checkpoint {
-            storage
+            run.storage()
+                .await?
                 .put(
                     &format!("v1/global_checkpoint/{store}.ts"),
                     Bytes::copy_from_slice(&task.checkpoint.to_le_bytes()),

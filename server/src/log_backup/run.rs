@@ -10,7 +10,8 @@ use base::Instant;
 use bytes::Bytes;
 use client::{Backoff, Client, KeyRange, Timeouts};
 use external_storage::Storage;
-use pd_client::{LogTask, PdClient};
+use pd_client::{LogReport, LogTask, PdClient};
+use proto::backup::StorageBackend;
 use proto::kvrpcpb::ApiVersion;
 use shard::{ApiMode, CoordinatorError, CoreHost};
 
@@ -24,13 +25,15 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(super) type Outcome<T> = Result<T, CoordinatorError>;
 
-/// What can fail, in the order of importance.
+/// What can fail or wait, in the order of importance.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Activity {
     Flush,
     Scan,
     Checkpoint,
     Hold,
+    Archive,
+    Coverage,
 }
 
 /// A task from its start or resumption on this node.
@@ -41,8 +44,9 @@ pub(super) struct Run<'a> {
     pub(super) client: Client,
     /// As it was at the start.
     pub(super) task: Rc<LogTask>,
-    /// Since when each activity has failed, and the last cause.
-    failures: RefCell<BTreeMap<Activity, (Instant, String)>>,
+    /// Since when each activity has failed or waited, and the last cause.
+    troubles: RefCell<BTreeMap<(LogReport, Activity), (Instant, String)>>,
+    storage: RefCell<Option<(StorageBackend, Storage)>>,
 }
 
 impl<'a> Run<'a> {
@@ -55,7 +59,7 @@ impl<'a> Run<'a> {
     ) -> Run<'a> {
         let api = if node.config.api == ApiMode::V2 { ApiVersion::V2 } else { ApiVersion::V1 };
         let client = Client::new(pd, node.config.channel_config(), api, TIMEOUTS);
-        Run { node, coordinator, host, client, task, failures: RefCell::default() }
+        Run { node, coordinator, host, client, task, troubles: RefCell::default(), storage: RefCell::default() }
     }
 
     pub(super) fn store(&self) -> u64 {
@@ -77,7 +81,8 @@ impl<'a> Run<'a> {
 
     pub(super) fn flush_interval(&self) -> Duration {
         // As in TiKV, a flush of br's task is due before its maximum interval.
-        self.task.flush_interval.unwrap_or(self.node.config.shard.log_backup.flush_interval * 4 / 5)
+        let longest = self.host.node.resources.log_flush_interval.or(self.node.config.shard.log_backup.flush_interval);
+        self.task.flush_interval.unwrap_or(longest * 4 / 5)
     }
 
     /// Returns the task's encoded ranges.
@@ -90,16 +95,26 @@ impl<'a> Run<'a> {
             .collect()
     }
 
-    pub(super) async fn open_storage(&self) -> Outcome<Storage> {
-        Ok(Storage::open(&self.task.info.storage.clone().unwrap_or_default()).await?)
+    /// Returns the storage. After a failure or an update of the task, it has the latest credentials.
+    pub(super) async fn storage(&self) -> Outcome<Storage> {
+        let backend = self.current().info.storage.clone().unwrap_or_default();
+        if let Some((_, storage)) = self.storage.borrow().as_ref().filter(|(opened, _)| *opened == backend) {
+            return Ok(storage.clone());
+        }
+        let storage = Storage::open(&backend).await?;
+        self.storage.replace(Some((backend, storage.clone())));
+        Ok(storage)
     }
 
-    /// Fails for a directory that is not mounted, where files would be lost.
-    pub(super) async fn check_storage(&self, storage: &Storage) -> Outcome<()> {
+    /// Also fails for a directory that is not mounted, where files would be lost.
+    pub(super) async fn checked_storage(&self) -> Outcome<Storage> {
+        let storage = self.storage().await?;
         if self.task.is_native() && !storage.exists(LOCK_FILE).await? {
-            return Err(format!("{storage} has no {LOCK_FILE} on this node; all nodes must share the storage").into());
+            let remedy =
+                "all nodes must share the storage; if the file was deleted, `basalt backup log update` writes it again";
+            return Err(format!("{storage} has no {LOCK_FILE} on this node; {remedy}").into());
         }
-        Ok(())
+        Ok(storage)
     }
 
     /// Repeats `attempt` until it succeeds. The task never gives up, so it outlasts any outage.
@@ -115,25 +130,48 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn set_failure(&self, activity: Activity, cause: Option<String>) {
-        let mut failures = self.failures.borrow_mut();
-        let since = failures.remove(&activity).map_or_else(executor::now, |(since, _)| since);
-        failures.extend(cause.map(|cause| (activity, (since, cause))));
+        if cause.is_some() && activity != Activity::Scan {
+            self.storage.take();
+        }
+        self.set_trouble((LogReport::Error, activity), cause);
     }
 
-    /// Keeps this store's last error in PD up to date.
-    pub(super) async fn report_failures(&self) {
+    pub(super) fn set_delay(&self, activity: Activity, cause: Option<String>) {
+        self.set_trouble((LogReport::Delay, activity), cause);
+    }
+
+    fn set_trouble(&self, kind: (LogReport, Activity), cause: Option<String>) {
+        let mut troubles = self.troubles.borrow_mut();
+        let since = troubles.remove(&kind).map_or_else(executor::now, |(since, _)| since);
+        troubles.extend(cause.map(|cause| (kind, (since, cause))));
+    }
+
+    fn lasting(&self, wanted: LogReport) -> Option<String> {
+        let troubles = self.troubles.borrow();
+        let mut lasting = troubles.iter().filter(|(_, (since, _))| executor::now().since(*since) >= REPORT_INTERVAL);
+        lasting.find(|((report, _), _)| *report == wanted).map(|(_, (_, cause))| cause.clone())
+    }
+
+    /// Keeps this store's reports in PD up to date.
+    pub(super) async fn report(&self) {
         loop {
-            let is_lasting = |(since, _): &&(Instant, String)| executor::now().since(*since) >= REPORT_INTERVAL;
-            let failure = self.failures.borrow().values().find(is_lasting).map(|(_, cause)| cause.clone());
+            let (failure, delay) = (self.lasting(LogReport::Error), self.lasting(LogReport::Delay));
             if self.coordinator.log_task.metrics.failing.replace(failure.is_some().into()) == 0
                 && let Some(error) = &failure
             {
                 tracing::warn!(?error, "the log backup fails; retrying");
             }
-            let pause = if failure.is_some() { REPORT_INTERVAL } else { TICK };
-            if failure.is_some() || self.current().errors.iter().any(|error| error.store_id == self.store()) {
-                // The next round repeats it.
-                drop(self.client.pd.set_log_error(&self.task, self.store(), failure).await);
+            let pause = if failure.is_some() || delay.is_some() { REPORT_INTERVAL } else { TICK };
+            for (kind, cause) in [(LogReport::Error, failure), (LogReport::Delay, delay)] {
+                let is_posted = self
+                    .current()
+                    .reports
+                    .iter()
+                    .any(|(other, report)| (*other, report.store_id) == (kind, self.store()));
+                if cause.is_some() || is_posted {
+                    // The next round repeats it.
+                    drop(self.client.pd.set_log_report(&self.task, kind, self.store(), cause).await);
+                }
             }
             executor::sleep(pause).await;
         }

@@ -225,7 +225,7 @@ async fn start_shards(
     crate::node::destroyed::load(node, &shared.resources).await;
     gc::switch::load(node, &shared.resources).await;
     // A log backup may be running until PD says otherwise.
-    shared.resources.gap_switch.set(true);
+    shared.resources.gap_switch.switch_on_at(executor::now());
     shared.resources.disk_budget.set_limit(node.config.shard.background_bytes_per_second);
     shared.resources.overload.set_target(node.config.shard.latency_target);
     shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);

@@ -184,8 +184,15 @@ impl Status {
             *self.node.disk_limits() = limits;
             self.host.node.resources.overload.set_target(source.latency_target());
             self.host.node.resources.set_slow_request_threshold(source.slow_request_threshold());
-            if changes.contains_key(switch::KEY) && !switch::apply(&self.node, &self.host, source.gc_ratio()).await {
-                return Ok(HttpResponse::text(500, "the change applies, but could not be recorded for a restart\n"));
+            self.host.node.resources.cdc_interval.set(source.cdc_interval());
+            self.host.node.resources.log_flush_interval.set(source.log_flush_interval());
+            if changes.contains_key(switch::KEY)
+                && !switch::apply(&self.node, &self.host, self.coordinator.pd().ok(), source.gc_ratio()).await
+            {
+                return Ok(HttpResponse::text(
+                    500,
+                    "the change applies, but could not be recorded for a restart and for the other nodes\n",
+                ));
             }
             Ok(HttpResponse::text(200, ""))
         };

@@ -32,6 +32,9 @@ pub(crate) trait Consumer: Send + Sync {
     /// Declares that all commits up to `ts` have been sent.
     fn send_resolved(self: Arc<Self>, ts: TimeStamp) -> Result<(), FeedError>;
 
+    /// Reports the end of the incremental scan.
+    fn on_scanned(&self) {}
+
     /// The last call.
     fn end(self: Arc<Self>, error: FeedError);
 }
@@ -41,13 +44,15 @@ pub(crate) struct Budget {
     /// The account for changes. Locks have their own, so that they cannot keep all rows from passing.
     pub(crate) quota: Arc<Account>,
     pub(super) lock_quota: Arc<Account>,
-    /// Limits the receiver's places in the node's queue of scans.
-    pub(super) scans: Arc<Semaphore>,
+    /// Limit the receiver's open scans. Those from a recent checkpoint are short, and do not queue behind a backlog.
+    pub(super) old_scans: Arc<Semaphore>,
+    pub(super) recent_scans: Arc<Semaphore>,
 }
 
 impl Budget {
     pub(crate) fn new(limits: &CdcLimits) -> Budget {
         let [quota, lock_quota] = [(); 2].map(|()| limits.memory.open_account());
-        Budget { quota, lock_quota, scans: Semaphore::new(limits.config.scans) }
+        let [old_scans, recent_scans] = [(); 2].map(|()| Semaphore::new(limits.config.scans));
+        Budget { quota, lock_quota, old_scans, recent_scans }
     }
 }

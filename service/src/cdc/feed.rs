@@ -28,12 +28,14 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub(super) fn push(&self, write: AppliedWrite, quota: &Arc<Account>) {
+        // No later scan could find what a range delete has removed, so its predecessors should not wait.
+        let is_urgent = !write.range_deletes.is_empty();
         self.bytes.update(|bytes| bytes + write.bytes());
         match quota.charge(write.bytes()) {
             Ok(charge) => self.writes.borrow_mut().push((write, charge)),
             Err(_) => self.has_lost_writes.set(true),
         }
-        if self.bytes.get() >= WAKE_BYTES || self.has_lost_writes.get() {
+        if is_urgent || self.bytes.get() >= WAKE_BYTES || self.has_lost_writes.get() {
             self.wake.notify();
         }
     }

@@ -21,6 +21,8 @@ use crate::state::cdc_metrics::CdcMetrics;
 use crate::state::pd_clock::PD_TIMEOUT;
 
 const FEEDS_PER_SLICE: usize = 256;
+/// A core that gets no timestamp for this long hands its subscribed leaders to stores that do.
+const HANDOVER_DELAY: Duration = Duration::from_secs(10);
 
 /// The least time from one round to the next, besides `cdc.min-ts-interval`.
 pub(crate) struct Pace {
@@ -65,11 +67,22 @@ impl Resolver {
     }
 
     async fn run(self: Rc<Self>) {
-        let mut feeds = self.added.take();
+        let (mut feeds, resources, mut outage) = (self.added.take(), &self.service.host.node.resources, None);
         while !feeds.is_empty() {
-            let next = executor::now()
-                + self.limits.config.interval.max(self.pace.least).max(self.pace.per_feed * feeds.len() as u32);
-            self.run_round(&feeds).await;
+            let interval = resources.cdc_interval.or(self.limits.config.interval);
+            let next = executor::now() + interval.max(self.pace.least).max(self.pace.per_feed * feeds.len() as u32);
+            let fresh = self.fetch_timestamp().await;
+            // The report comes first, so that no leader moves if PD is down for all.
+            outage = fresh
+                .is_none()
+                .then(|| outage.take().unwrap_or_else(|| (executor::now(), resources.report_pd_outage())));
+            if outage.as_ref().is_some_and(|(since, _)| executor::now().since(*since) >= HANDOVER_DELAY) {
+                feeds
+                    .iter()
+                    .filter_map(Weak::upgrade)
+                    .for_each(|feed| self.service.require_pd(feed.subscriber.region()));
+            }
+            self.run_round(&feeds, fresh).await;
             executor::sleep(next.since(executor::now())).await;
             feeds.extend(self.added.take());
             feeds.retain(|feed| feed.strong_count() > 0);
@@ -78,8 +91,8 @@ impl Resolver {
         self.is_running.set(false);
     }
 
-    async fn run_round(self: &Rc<Self>, feeds: &[Weak<Feed>]) {
-        let (fresh, mut oldest) = (self.fetch_timestamp().await, TimeStamp::MAX);
+    async fn run_round(self: &Rc<Self>, feeds: &[Weak<Feed>], fresh: Option<TimeStamp>) {
+        let mut oldest = TimeStamp::MAX;
         for slice in feeds.chunks(FEEDS_PER_SLICE) {
             for feed in slice.iter().filter_map(Weak::upgrade) {
                 self.visit(&feed, fresh);
@@ -138,6 +151,7 @@ impl Resolver {
             let oldest = self.service.concurrency.min_lock_ts(&feed.selection.start, &feed.selection.end);
             oldest.filter(|_| !feed.has_bug(InjectedBug::FeedIgnoresMemoryLocks))
         };
-        feed.advance(in_flight.map_or(fresh, |oldest| oldest.min(fresh)));
+        let deleting = self.service.fences.floor(&feed.selection.start, &feed.selection.end);
+        feed.advance(in_flight.into_iter().chain(deleting).fold(fresh, TimeStamp::min));
     }
 }

@@ -1,6 +1,6 @@
 //! The queue from all cores to one stream. Sending never waits, and the memory quota bounds it.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 
 use base::RegionId;
@@ -51,6 +51,8 @@ pub(super) struct Sink {
     queue: mpsc::Sender<Message>,
     queued_bytes: AtomicUsize,
     wake: MailboxSender<()>,
+    /// Unless it is 0, each subscription sends one resolved timestamp in this many milliseconds.
+    pub(super) period_ms: AtomicU64,
 }
 
 pub(super) struct Receiver {
@@ -70,6 +72,7 @@ impl Receiver {
                 queue: sender,
                 queued_bytes: AtomicUsize::new(0),
                 wake,
+                period_ms: AtomicU64::new(0),
             }),
             queue,
             woken,
@@ -100,6 +103,8 @@ pub(super) struct Subscriber {
     pub(super) request_id: u64,
     sink: Arc<Sink>,
     is_cancelled: AtomicBool,
+    /// The number of the period of its last resolved timestamp.
+    period: AtomicU64,
     _charge: Charge,
 }
 
@@ -116,6 +121,7 @@ impl Subscriber {
             request_id,
             sink: sink.clone(),
             is_cancelled: AtomicBool::new(false),
+            period: AtomicU64::new(0),
             _charge,
         }))
     }
@@ -165,7 +171,11 @@ impl Consumer for Subscriber {
     }
 
     fn send_resolved(self: Arc<Self>, ts: TimeStamp) -> Result<(), FeedError> {
-        self.send(Payload::Resolved(ts))
+        let period_ms = std::num::NonZero::new(self.sink.period_ms.load(Ordering::Relaxed));
+        match period_ms.map(|period_ms| executor::unix_time().millis() / period_ms) {
+            Some(period) if self.period.swap(period, Ordering::Relaxed) == period => Ok(()),
+            _ => self.send(Payload::Resolved(ts)),
+        }
     }
 
     /// The subscription's own charge covers this message.

@@ -1,14 +1,15 @@
 //! One client's stream: its registrations, and the responses of all its subscriptions.
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
-use cdc::Selection;
+use cdc::{Extras, Selection};
 use futures_util::future::select;
 use mvcc::txn::{TimeStamp, key};
 use proto::cdcpb::change_data_request::{KvApi, Request};
@@ -32,11 +33,19 @@ const CLUSTER_ID_VERSION: [u64; 3] = [5, 3, 0];
 /// Slows down a client that has too many subscriptions, because TiCDC registers again at once.
 const REFUSAL_PAUSE: Duration = Duration::from_millis(1);
 
+/// Each table of TiCDC needs a message in each round. With more tables than this, a stream skips rounds.
+const TABLES_AT_FULL_RATE: u64 = 50;
+const PERIOD_MS_PER_TABLE: u64 = 2;
+/// TiKV's default interval.
+const PERIOD_MS_MAX: u64 = 1000;
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+
 struct Stream<'a> {
     endpoint: &'a CdcEndpoint,
     /// The user, if its registrations must be authorized.
     caller: Option<std::rc::Rc<net::Caller>>,
     is_multiplexed: bool,
+    extras: Extras,
     /// The client's version, from its first request.
     version: OnceCell<[u64; 3]>,
     sink: Arc<Sink>,
@@ -55,7 +64,10 @@ pub(super) async fn serve(
 ) -> Result<(), Status> {
     let (receiver, (version, subscribers)) = (Receiver::new(&endpoint.limits), Default::default());
     let (caller, sink) = (net::Caller::restricted(cx), receiver.sink.clone());
-    let stream = Stream { endpoint, caller, is_multiplexed, version, sink, subscribers, responses };
+    let [range_deletes, imports] =
+        [Extras::RANGE_DELETES, Extras::IMPORTS].map(|name| cx.metadata.get_str(name).is_some());
+    let extras = Extras { range_deletes, imports };
+    let stream = Stream { endpoint, caller, is_multiplexed, extras, version, sink, subscribers, responses };
     select(pin!(stream.write(receiver)), pin!(stream.read(requests))).await.factor_first().0
 }
 
@@ -110,7 +122,8 @@ impl Stream<'_> {
         }
         let subscriber = Subscriber::new(&self.sink, region, request_id, start.len() + end.len())?;
         self.subscribers.borrow_mut().insert((region, request_id), subscriber.clone());
-        let selection = Selection { start, end, is_raw, filters_loop: request.filter_loop, is_log: false };
+        let selection =
+            Selection { start, end, is_raw, filters_loop: request.filter_loop, is_log: false, extras: self.extras };
         let (epoch, checkpoint) = (request.region_epoch, TimeStamp(request.checkpoint_ts));
         host.control(
             host.route(region),
@@ -128,7 +141,15 @@ impl Stream<'_> {
     }
 
     async fn write(&self, mut receiver: Receiver) -> Result<(), Status> {
+        let mut counted_at = executor::now();
         loop {
+            // The request ids of Basalt's own client are no tables.
+            if !self.extras.range_deletes && executor::now().since(counted_at) >= COUNT_INTERVAL {
+                let tables = self.subscribers.borrow().keys().map(|(_, id)| *id).collect::<BTreeSet<_>>().len() as u64;
+                let period_ms = if tables > TABLES_AT_FULL_RATE { tables * PERIOD_MS_PER_TABLE } else { 0 };
+                self.sink.period_ms.store(period_ms.min(PERIOD_MS_MAX), Ordering::Relaxed);
+                counted_at = executor::now();
+            }
             for response in self.encode(receiver.next_batch().await) {
                 self.responses.send_encoded(response).await?;
             }

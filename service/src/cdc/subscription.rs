@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base::keys;
 use bytes::Bytes;
-use cdc::{Capture, IncrementalScan, Rows, Selection};
+use cdc::{Capture, IncrementalScan, RangeDelete, Rows, Selection};
 use engine::RegionView;
 use executor::{Class, PoolDrop};
 use mvcc::txn::TimeStamp;
@@ -32,13 +32,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a registration waits for an election, a merge or an engine write.
 const TRANSITION_WAIT: Duration = Duration::from_millis(100);
 
-/// A scan that is paused for this long ends, because other streams need its permit.
+/// A scan that is paused for this long ends, because it keeps a snapshot.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same for a log backup, whose flush may take minutes. A scan keeps SSTs from being deleted.
 const LOG_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// Delays an error that is likely to recur, because TiCDC registers again at once.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The age up to which a checkpoint is that of a feed that was up to date.
+const RECENT_MS: u64 = 30_000;
+/// A step with no more rows does not wait for the rate limit that other scans have used up.
+const SMALL_STEP_BYTES: usize = 4096;
 
 /// A valid request, on its way to the core of its region.
 pub(crate) struct Registration {
@@ -73,6 +78,9 @@ struct Subscription<'a> {
     feed: Rc<Feed>,
     capture: Capture,
     lock_charge: Charge,
+    checkpoint: TimeStamp,
+    /// The range deletes up to this index may have removed versions before the scan found them.
+    scanned_at: u64,
 }
 
 impl<'a> Subscription<'a> {
@@ -82,31 +90,75 @@ impl<'a> Subscription<'a> {
         open_when_settled(endpoint, registration).await?;
         let waiting = Tracked::new(&endpoint.metrics.waiting_scans);
         let subscriber = &registration.subscriber;
-        let _place = subscriber.budget().scans.acquire().await;
+        let (checkpoint, budget) = (registration.checkpoint, subscriber.budget());
+        let is_recent = checkpoint.millis() + RECENT_MS > executor::unix_time().millis();
+        let _place = if is_recent { &budget.recent_scans } else { &budget.old_scans }.acquire().await;
         wait_for_room(&**subscriber, || subscriber.check()).await?;
         if registration.selection.is_raw && !endpoint.service.causal_ts.is_above(registration.checkpoint.0) {
             // An old batch would put the next writes below the checkpoint.
             let renewed = endpoint.service.causal_ts.renew(&endpoint.service.host, PD_TIMEOUT).await;
             renewed.ok_or_else(|| busy("PD did not respond in time".into()))?;
         }
-        let _permit = endpoint.limits.scans.acquire().await;
         drop(waiting);
         let (feed, plan) = open_when_settled(endpoint, registration).await?;
-        let scan = begin_scan(&feed, registration.checkpoint)?;
+        let view = feed.tap.view()?.fill_cache(false);
         endpoint.resolver.add(&feed);
         let lock_charge = subscriber.budget().lock_quota.force(0);
-        let mut subscription =
-            Subscription { endpoint, capture: Capture::new(feed.selection.clone()), feed, lock_charge };
-        subscription.scan(&plan, scan).await?;
+        let mut subscription = Subscription {
+            endpoint,
+            capture: Capture::new(feed.selection.clone()),
+            feed,
+            lock_charge,
+            checkpoint,
+            scanned_at: u64::MAX,
+        };
+        if registration.selection.extras.range_deletes && !subscription.feed.has_bug(InjectedBug::ScanOmitsRangeDeletes)
+        {
+            subscription.scan_range_deletes(&plan, &view).await?;
+        }
+        subscription.scan(&plan, begin_scan(&subscription.feed, view, checkpoint)).await?;
+        subscription.scanned_at = subscription.feed.tap.last_range_delete();
+        subscriber.on_scanned();
         Ok(subscription)
+    }
+
+    /// Sends the range deletes that lie between the checkpoint and the snapshot.
+    async fn scan_range_deletes(&mut self, plan: &RangePlan, view: &RegionView) -> Result<(), FeedError> {
+        let (mut position, intact_until) = (self.checkpoint.0, Some(self.checkpoint.0));
+        let (Selection { start, end, is_log, extras, .. }, node) =
+            (self.feed.selection.clone(), &self.endpoint.service.host.node);
+        if extras.imports
+            && !is_log
+            && node.resources.destroyed_ranges.has_any_after(&start, &end, self.checkpoint.millis() / 1000)
+        {
+            let rows = vec![RangeDelete { start, end, ts: position + 1, intact_until, is_unknown: false }.to_row()];
+            self.send(Ok(Output::new(&*self.feed.subscriber, Rows { rows, ..Rows::default() })))?;
+        }
+        loop {
+            self.wait_for_room().await?;
+            let (snapshot, Selection { start, end, .. }) = (view.snapshot().clone(), &self.feed.selection);
+            let page = plan
+                .run(move || shard::range_deletes_after(&snapshot, position))
+                .await
+                .map_err(RegionError::from)??;
+            let Some(last) = page.last() else { return Ok(()) };
+            position = last.ts;
+            let parts = page.iter().filter_map(|delete| delete.within(start, end));
+            let rows = parts.map(|part| RangeDelete { intact_until, ..part }.to_row()).collect();
+            self.send(Ok(Output::new(&*self.feed.subscriber, Rows { rows, ..Rows::default() })))?;
+        }
+    }
+
+    async fn wait_for_room(&self) -> Result<(), FeedError> {
+        let limit = if self.feed.selection.is_log { LOG_STALL_TIMEOUT } else { STALL_TIMEOUT };
+        let room = wait_for_room(&*self.feed.subscriber, || self.feed.check().map(drop));
+        executor::timeout(limit, room).await.map_err(|_| FeedError::Congested)?
     }
 
     async fn scan(&mut self, plan: &RangePlan, mut scan: IncrementalScan<RegionView>) -> Result<(), FeedError> {
         let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
         while !scan.is_done() {
-            let limit = if self.feed.selection.is_log { LOG_STALL_TIMEOUT } else { STALL_TIMEOUT };
-            let room = wait_for_room(&*self.feed.subscriber, || self.feed.check().map(drop));
-            executor::timeout(limit, room).await.map_err(|_| FeedError::Congested)??;
+            self.wait_for_room().await?;
             if scan.has_read_locks() && self.feed.has_writes() {
                 base::rare::reached("write during an incremental scan");
                 self.convert_writes().await?;
@@ -116,9 +168,12 @@ impl<'a> Subscription<'a> {
                 (scan.step(&mut capture, step_bytes).map(|rows| Output::new(&*subscriber, rows)), capture, scan)
             };
             let output;
+            let permit = limits.scans.acquire().await;
             (output, self.capture, scan) = plan.run(step).await.map_err(RegionError::from)?;
-            let pause = limits.scan_rate.take(executor::now(), self.send(output)? as u64);
-            if !pause.is_zero() {
+            drop(permit);
+            let bytes = self.send(output)?;
+            let pause = limits.scan_rate.take(executor::now(), bytes as u64);
+            if bytes > SMALL_STEP_BYTES && !pause.is_zero() {
                 executor::sleep(pause).await;
             }
         }
@@ -148,15 +203,24 @@ impl<'a> Subscription<'a> {
     async fn convert_writes(&mut self) -> Result<(), FeedError> {
         self.feed.check()?;
         let (mut writes, step_bytes) = (self.feed.inbox.take().into_iter(), self.endpoint.limits.config.step_bytes);
-        let mut charges = Vec::new();
+        let (mut charges, mut delete_index) = (Vec::new(), None);
         while writes.len() > 0 || !self.capture.is_idle() {
             let (mut batch, mut bytes) = (Vec::new(), 0);
             if self.capture.is_idle() {
                 charges.clear();
+                // The writes after a range delete need a later view.
                 while bytes < step_bytes
+                    && delete_index.is_none()
                     && let Some((write, charge)) = writes.next()
                 {
                     bytes += write.bytes();
+                    if !write.range_deletes.is_empty() {
+                        let intact_until = (write.index() <= self.scanned_at).then_some(self.checkpoint.0);
+                        let deletes =
+                            write.range_deletes.iter().map(|delete| RangeDelete { intact_until, ..delete.clone() });
+                        self.capture.push_range_deletes(deletes);
+                        delete_index = Some(write.index());
+                    }
                     batch.push(write);
                     charges.push(charge);
                 }
@@ -171,6 +235,9 @@ impl<'a> Subscription<'a> {
             let _permit = self.endpoint.conversions.acquire().await;
             (output, self.capture) = executor::blocking(Class::Foreground, step).await;
             self.send(output)?;
+            if let Some(index) = delete_index.take_if(|_| self.capture.is_idle()) {
+                self.feed.tap.release(index);
+            }
         }
         Ok(())
     }
@@ -181,8 +248,12 @@ impl<'a> Subscription<'a> {
         self.check_horizon()?;
         let (Output { encoded, rows, late_versions, without_value }, metrics) = (output?, &self.endpoint.metrics);
         // A lagging replica may apply a commit after the destruction of its range. That must not stop the whole log.
-        if without_value.iter().any(|key| !self.endpoint.service.host.node.resources.destroyed_ranges.contains(key)) {
-            return Err(ReadError::Failed("the value of a committed version is missing".into()).into());
+        let destroyed = &self.endpoint.service.host.node.resources.destroyed_ranges;
+        if let Some(encoded) = without_value.iter().find(|key| !destroyed.contains(key)) {
+            let key = mvcc::txn::key::decode(encoded)?;
+            return Err(
+                ReadError::Failed(format!("the committed value of {} is missing", base::redact::Quoted(&key))).into()
+            );
         }
         self.lock_charge.resize(self.capture.lock_bytes())?;
         let bytes = encoded.len();
@@ -240,13 +311,12 @@ impl Output {
     }
 }
 
-/// The lookups fill the block cache. Otherwise each would read the filters and indexes of cold SSTs again.
-fn begin_scan(feed: &Feed, checkpoint: TimeStamp) -> Result<IncrementalScan<RegionView>, FeedError> {
-    let (view, Selection { start, end, is_raw, is_log, .. }) = (feed.tap.view()?, &feed.selection);
+fn begin_scan(feed: &Feed, view: RegionView, checkpoint: TimeStamp) -> IncrementalScan<RegionView> {
+    let Selection { start, end, is_raw, is_log, .. } = &feed.selection;
     let limit = if *is_log && feed.has_bug(InjectedBug::LogIgnoresFailedScan) { 3 } else { usize::MAX };
     let candidates =
         view.keys_after(if *is_raw { Cf::Default } else { Cf::Write }, start, end, checkpoint.0).take(limit);
-    Ok(IncrementalScan::new(view, &feed.selection, checkpoint).with_candidates(Box::new(candidates)))
+    IncrementalScan::new(view, &feed.selection, checkpoint).with_candidates(Box::new(candidates))
 }
 
 async fn wait_for_room(subscriber: &dyn Consumer, check: impl Fn() -> Result<(), FeedError>) -> Result<(), FeedError> {

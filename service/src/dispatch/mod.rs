@@ -40,6 +40,7 @@ impl TikvService {
             return Ok(());
         }
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
+        Box::pin(shard::import::checkpoint_log(&self.host, (start.clone(), end.clone()))).await;
         let destroy = Box::pin(shard::admin::destroy_on_node(&self.host, start.clone(), end.clone()));
         shard::import::unlogged(&self.host, (start, end), destroy, |_| true).await.map_err(|error| error.to_string())
     }

@@ -3,11 +3,12 @@
 //! With `Apply`, `br` names parts that the leader reads from the storage. `basalt restore` sends rows with `WriteRows`.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use backup_log::{Entries, Keys, PART_BYTES_MAX, WriteRowsRequest, stored_pairs, unpack};
 use bytes::Bytes;
 use executor::Class;
-use external_storage::{MasterKey, Storage};
+use external_storage::{MasterKey, Storage, sha256};
 use mvcc::txn::{WriteRecord, key};
 use mvcc::{Cf, Modify, ReadError};
 use proto::backup::DataFileInfo;
@@ -26,6 +27,10 @@ use crate::types::errors::region_error;
 pub(super) const WRITE_ROWS: &str = "WriteRows";
 /// The bytes of a part that are read for one write.
 const STEP_BYTES: usize = 1 << 20;
+/// A smaller part is not worth keeping for other regions.
+const SHARED_BYTES_MIN: u64 = 1 << 20;
+/// How long an unused part stays in memory.
+const IDLE_TIME: Duration = Duration::from_secs(30);
 /// The bit of `txn_source` for imported rows, which change feeds leave out.
 const IMPORTED: u64 = 1 << 16;
 
@@ -67,6 +72,13 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
     if request.metas.len() != request.rewrite_rules.len() {
         return Err("the request must have files, and one rewrite rule for each".into());
     }
+    // A caller shares a part only with those that have the same credentials and keys.
+    let access = pb::ApplyRequest {
+        storage_backend: request.storage_backend.clone(),
+        cipher_info: request.cipher_info.clone(),
+        master_keys: request.master_keys.clone(),
+        ..Default::default()
+    };
     let (context, downloads) = (request.context.unwrap_or_default(), &importer.host.node.resources.downloads);
     let (data_key, mut master_keys) = (request.cipher_info.unwrap_or_default(), Vec::new());
     for config in &request.master_keys {
@@ -79,25 +91,52 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
         *file = format!(" file {}", meta.name);
         let cf = Cf::from_name(&meta.cf).filter(|cf| matches!(cf, Cf::Default | Cf::Write));
         let cf = cf.ok_or("the column family must be default or write")?;
-        let keys = Keys::of_part(meta.file_encryption_info.as_ref(), &data_key, &master_keys).await?;
-        let entries = fetch(&storage, &meta, keys).await?;
-        if let Some(limiter) = downloads.limiter() {
-            executor::sleep(limiter.take(executor::now(), meta.range_length)).await;
+        let download = Box::pin(async {
+            let keys = Keys::of_part(meta.file_encryption_info.as_ref(), &data_key, &master_keys).await?;
+            let contents = fetch(&storage, &meta, keys).await?;
+            if let Some(limiter) = downloads.limiter() {
+                executor::sleep(limiter.take(executor::now(), meta.range_length)).await;
+            }
+            Ok::<_, ApplyError>(contents)
+        });
+        let write = |contents| {
+            write_part(importer, &context, Box::new(Part { entries: Entries(contents), cf, meta: meta.clone(), rule }))
+        };
+        let bytes = meta.length.min(PART_BYTES_MAX) + meta.range_length.min(PART_BYTES_MAX);
+        if bytes < SHARED_BYTES_MIN {
+            write(download.await?).await?;
+            continue;
         }
-        write_part(importer, &context, Box::new(Part { entries, cf, meta, rule })).await?;
+        let (resources, (_in_use, ended)) =
+            (importer.host.node.resources.clone(), futures_channel::oneshot::channel::<()>());
+        executor::spawn_local(Class::Background, async move {
+            let _ = ended.await;
+            resources.downloads.free_idle_parts(IDLE_TIME).await;
+        });
+        let shared = downloads.share_part(part_id(&access, &meta), (bytes, importer.part_bytes), download).await?;
+        write(shared.contents.clone()).await?;
     }
     Ok(())
 }
 
-async fn fetch(storage: &Storage, meta: &KvMeta, keys: Keys) -> Result<Entries, ApplyError> {
+/// Leaves out what the request selects of the part.
+fn part_id(access: &pb::ApplyRequest, meta: &KvMeta) -> Bytes {
+    let (start_key, end_key, start_ts, restore_ts) = Default::default();
+    sha256(
+        &[rpc::encode(access), rpc::encode(&KvMeta { start_key, end_key, start_ts, restore_ts, ..meta.clone() })]
+            .concat(),
+    )
+}
+
+async fn fetch(storage: &Storage, meta: &KvMeta, keys: Keys) -> Result<Bytes, ApplyError> {
     let stored = match meta.range_length {
         0 => storage.get(&meta.name, PART_BYTES_MAX as usize).await?,
         1..=PART_BYTES_MAX => storage.get_range(&meta.name, meta.range_offset, meta.range_length).await?,
         _ => return Err("the part has more than 1 GiB".into()),
     };
-    let KvMeta { sha256, compression_type, file_encryption_info, .. } = meta.clone();
-    let info = DataFileInfo { sha256, compression_type, file_encryption_info, ..Default::default() };
-    Ok(Entries(executor::blocking(Class::Background, move || unpack(stored, &keys, &info)).await?))
+    let KvMeta { sha256, length, compression_type, file_encryption_info, .. } = meta.clone();
+    let info = DataFileInfo { sha256, length, compression_type, file_encryption_info, ..Default::default() };
+    Ok(executor::blocking(Class::Background, move || unpack(stored, &keys, &info)).await?)
 }
 
 async fn write_part(importer: &Importer, context: &Context, mut part: Box<Part>) -> Result<(), ApplyError> {

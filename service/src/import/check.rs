@@ -35,7 +35,7 @@ type Pair = (Bytes, RawValue);
 
 /// Adds the service of one core to `router`.
 pub fn add_check_service(router: net::Router, service: &Rc<TikvService>, config: &ShardConfig) -> net::Router {
-    let importer = Rc::new(Importer { host: service.host.clone(), config: config.import, clock: Rc::default() });
+    let importer = Importer::new(&service.host, config);
     router.add(Rc::new(Checker { importer, service: service.clone() }))
 }
 

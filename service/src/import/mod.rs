@@ -44,7 +44,7 @@ const BOTTOMMOST_LEVEL: i32 = -1;
 
 /// Adds the import services of the core of `host` to `router`.
 pub fn add_services(router: net::Router, host: &Rc<CoreHost>, config: &ShardConfig) -> net::Router {
-    let importer = Rc::new(Importer { host: host.clone(), config: config.import, clock: Rc::default() });
+    let importer = Importer::new(host, config);
     router.add(Rc::new(ImportSstService::new(importer))).add(Rc::new(peer::PeerService(host.clone())))
 }
 
@@ -52,10 +52,21 @@ pub fn add_services(router: net::Router, host: &Rc<CoreHost>, config: &ShardConf
 struct Importer {
     host: Rc<CoreHost>,
     config: ImportConfig,
+    /// The node's memory for the parts that `Apply` reads.
+    part_bytes: u64,
     clock: Rc<PdClock>,
 }
 
 impl Importer {
+    fn new(host: &Rc<CoreHost>, config: &ShardConfig) -> Rc<Importer> {
+        Rc::new(Importer {
+            host: host.clone(),
+            config: config.import,
+            part_bytes: config.log_backup.memory_bytes,
+            clock: Rc::default(),
+        })
+    }
+
     /// Rejects a request that carries another cluster's id.
     fn check_cluster(&self, context: &Context) -> Result<(), Status> {
         let is_own = context.cluster_id == 0 || context.cluster_id == self.host.node.cluster.0;
@@ -134,8 +145,9 @@ impl ImportSst for Importer {
         Ok(Box::pin(apply::serve(self, request)).await)
     }
 
-    /// `Apply` leaves no files.
+    /// `Apply` leaves no files, but only parts in memory.
     async fn clear_files(&self, _: CallContext, _: pb::ClearRequest) -> Result<pb::ClearResponse, Status> {
+        self.host.node.resources.downloads.free_idle_parts(Duration::ZERO).await;
         Ok(pb::ClearResponse::default())
     }
 

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use backup_log::Checkpoints;
 use base::{CoreId, RegionId, keys};
 use bytes::Bytes;
-use cdc::Selection;
+use cdc::{Extras, RangeDelete, Selection};
 use mvcc::txn::TimeStamp;
 use prost::Message as _;
 use proto::cdcpb::event::{Entries, Row};
@@ -32,6 +32,10 @@ const SCAN_DIVISOR: u64 = 4;
 pub struct Recorder {
     pub(super) ranges: Vec<Selection>,
     pub(super) limits: Arc<CdcLimits>,
+    /// Only a native log holds range deletes.
+    pub(super) is_native: bool,
+    /// Whether one has been buffered since the last [`take`](Self::take).
+    has_range_delete: AtomicBool,
     budget: Budget,
     memory_bytes: u64,
     is_stopped: AtomicBool,
@@ -70,12 +74,18 @@ pub struct Progress {
 }
 
 /// One subscription.
-struct Recording {
-    id: u64,
+pub(super) struct Recording {
+    pub(super) id: u64,
     recorder: Arc<Recorder>,
-    region: Arc<Region>,
+    pub(super) region: Arc<Region>,
     selection: Selection,
     resolved: AtomicU64,
+    /// A trial discards its rows, and ends after its scan.
+    is_trial: bool,
+    is_scanned: AtomicBool,
+    has_failed: AtomicBool,
+    /// Whether the rows that were encoded last have a range delete.
+    has_range_delete: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -91,7 +101,13 @@ fn clamp(range: &Selection, start: &Bytes, end: &Bytes) -> Option<Selection> {
 
 impl Recorder {
     /// Has all cores record the commits in encoded `ranges` after `checkpoint`.
-    pub fn start(host: &CoreHost, config: &ShardConfig, ranges: &[(Bytes, Bytes)], checkpoint: u64) -> Arc<Recorder> {
+    pub fn start(
+        host: &CoreHost,
+        config: &ShardConfig,
+        ranges: &[(Bytes, Bytes)],
+        checkpoint: u64,
+        is_native: bool,
+    ) -> Arc<Recorder> {
         let kinds: &[_] = if host.node.api == ApiMode::V2 { &[("", "r"), ("r", "s"), ("s", "")] } else { &[("", "")] };
         let parts = kinds.iter().flat_map(|&(start, end)| {
             let kind = Selection {
@@ -100,14 +116,26 @@ impl Recorder {
                 is_raw: start == "r",
                 is_log: true,
                 filters_loop: false,
+                extras: Extras { range_deletes: is_native, imports: true },
             };
             ranges.iter().filter_map(move |(start, end)| clamp(&kind, start, end))
         });
         let LogBackupConfig { scans, scan_bytes_per_second, memory_bytes, .. } = config.log_backup;
         let limits = CdcLimits::new(CdcConfig { scans, scan_bytes_per_second, memory_bytes, ..config.cdc });
-        let (ranges, budget, (is_stopped, unstored, chunks, state)) =
+        let (ranges, budget, (is_stopped, has_range_delete, unstored, chunks, state)) =
             (parts.collect(), Budget::new(&limits), Default::default());
-        let recorder = Arc::new(Recorder { ranges, limits, budget, memory_bytes, is_stopped, unstored, chunks, state });
+        let recorder = Arc::new(Recorder {
+            ranges,
+            limits,
+            is_native,
+            has_range_delete,
+            budget,
+            memory_bytes,
+            is_stopped,
+            unstored,
+            chunks,
+            state,
+        });
         recorder.set_global_checkpoint(checkpoint);
         (0..host.node.mailboxes.len())
             .for_each(|core| host.control(CoreId(core as u16), Control::Subscribe(Box::new(recorder.clone()))));
@@ -122,6 +150,19 @@ impl Recorder {
 
     pub(super) fn is_stopped(&self) -> bool {
         self.is_stopped.load(SeqCst)
+    }
+
+    pub(super) fn global_checkpoint(&self) -> u64 {
+        lock(&self.state).global_checkpoint
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.unstored_bytes() < self.memory_bytes / SCAN_DIVISOR
+    }
+
+    /// Returns whether the buffer may have changes that no region has any more.
+    pub fn has_range_delete(&self) -> bool {
+        self.has_range_delete.load(SeqCst)
     }
 
     /// Lets new subscriptions start at `ts`.
@@ -150,6 +191,7 @@ impl Recorder {
 
     /// Takes the buffered rows.
     pub fn take(&self) -> Vec<Chunk> {
+        self.has_range_delete.store(false, SeqCst);
         std::mem::take(&mut lock(&self.chunks))
     }
 
@@ -176,20 +218,47 @@ impl Recorder {
         state.failure.clone().filter(|(_, resolved)| *resolved >= state.global_checkpoint).map(|(message, _)| message)
     }
 
-    pub(super) fn register(self: &Arc<Self>, region: Arc<Region>, range: &Selection) -> Box<Registration> {
+    pub(super) fn register(self: &Arc<Self>, region: Arc<Region>, range: &Selection, is_trial: bool) -> Arc<Recording> {
         let selection = clamp(range, &region.start_key, &region.end_key).expect("the region overlaps the range");
-        let (state, epoch) = (&mut *lock(&self.state), region.region_epoch);
-        let (id, checkpoint) = (state.next_id, state.ended.min(&selection.start, &selection.end));
-        let subscriber = Arc::new(Recording {
+        let (state, (is_scanned, has_failed, has_range_delete)) = (&mut *lock(&self.state), Default::default());
+        let (id, resolved) = (state.next_id, state.ended.min(&selection.start, &selection.end).into());
+        let recorder = self.clone();
+        let recording = Arc::new(Recording {
             id,
-            recorder: self.clone(),
+            recorder,
             region,
-            selection: selection.clone(),
-            resolved: checkpoint.into(),
+            selection,
+            resolved,
+            is_trial,
+            is_scanned,
+            has_failed,
+            has_range_delete,
         });
         state.next_id += 1;
-        state.active.insert(id, subscriber.clone());
-        Box::new(Registration { subscriber, epoch, selection, checkpoint: TimeStamp(checkpoint) })
+        state.active.insert(id, recording.clone());
+        recording
+    }
+}
+
+impl Recording {
+    pub(super) fn registration(self: &Arc<Self>) -> Box<Registration> {
+        let (epoch, checkpoint) = (self.region.region_epoch, TimeStamp(self.resolved()));
+        Box::new(Registration { subscriber: self.clone(), epoch, selection: self.selection.clone(), checkpoint })
+    }
+
+    pub(super) fn resolved(&self) -> u64 {
+        self.resolved.load(SeqCst)
+    }
+
+    /// Returns whether it has read the history of this version of its region.
+    pub(super) fn follows(&self, region: &Region) -> bool {
+        let [own, other] = [&*self.region, region].map(|region| region.region_epoch.unwrap_or_default().version);
+        own == other && self.is_scanned.load(SeqCst)
+    }
+
+    /// Returns whether it has ended with an error that is likely to recur.
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed.load(SeqCst)
     }
 }
 
@@ -226,22 +295,28 @@ impl Consumer for Recording {
     }
 
     fn check(&self) -> Result<(), FeedError> {
-        if self.recorder.is_stopped() { Err(FeedError::Cancelled) } else { Ok(()) }
+        let is_over = self.recorder.is_stopped() || (self.is_trial && self.is_scanned.load(SeqCst));
+        if is_over { Err(FeedError::Cancelled) } else { Ok(()) }
     }
 
     fn has_room(&self) -> bool {
-        self.recorder.unstored_bytes() < self.recorder.memory_bytes / SCAN_DIVISOR
+        self.recorder.has_room()
     }
 
     fn encode(&self, rows: Entries) -> Bytes {
+        self.has_range_delete.store(rows.entries.last().and_then(RangeDelete::of_row).is_some(), SeqCst);
         proto::rpc::encode(&rows)
     }
 
     fn send_rows(self: Arc<Self>, encoded: Bytes) -> Result<(), FeedError> {
+        if self.is_trial {
+            return Ok(());
+        }
         let _charge = self.recorder.budget.quota.charge(size_of::<Chunk>() + encoded.len())?;
         let chunk = Chunk { region: self.region(), encoded, unstored: self.recorder.unstored.clone(), _charge };
         chunk.unstored.fetch_add(chunk.bytes() as u64, SeqCst);
         lock(&self.recorder.chunks).push(chunk);
+        self.recorder.has_range_delete.fetch_or(self.has_range_delete.load(SeqCst), SeqCst);
         Ok(())
     }
 
@@ -250,15 +325,22 @@ impl Consumer for Recording {
         Ok(())
     }
 
+    fn on_scanned(&self) {
+        self.is_scanned.store(true, SeqCst);
+    }
+
     fn end(self: Arc<Self>, error: FeedError) {
         let (mut state, resolved) = (lock(&self.recorder.state), self.resolved.load(SeqCst));
         state.active.remove(&self.id);
         state.ended.raise(&self.selection.start, &self.selection.end, resolved);
+        self.has_failed.store(matches!(error, FeedError::Read(_) | FeedError::Refused(_)), SeqCst);
+        if matches!(error, FeedError::Congested) {
+            base::rare::reached("the buffer of a log backup is full");
+        }
         let cause = match error {
             FeedError::Read(error) => error.to_string(),
             FeedError::Refused(reason) => reason,
             FeedError::Congested if self.has_room() => "its locks or changes exceed basalt.log-backup-memory".into(),
-            FeedError::Congested => return base::rare::reached("the buffer of a log backup is full"),
             _ => return,
         };
         state.failure = Some((format!("region {}: {cause}", self.region.id), resolved));

@@ -13,6 +13,7 @@ use shard::{LatchGuard, LatchSet, PendingWrite, RegionError, WriteOptions, Write
 
 use crate::request::Request;
 use crate::state::causal_ts::InFlight;
+use crate::state::fences::Pass;
 use crate::state::pd_clock::PD_TIMEOUT;
 use crate::types::response::Outcome;
 
@@ -24,6 +25,7 @@ pub(crate) struct Stamp {
     term: Option<u64>,
     turn: Option<LatchGuard>,
     in_flight: Option<InFlight>,
+    pass: Option<Pass>,
 }
 
 impl Stamp {
@@ -34,7 +36,7 @@ impl Stamp {
 
     /// Ends the turn, and waits for the proposed write. It stays in flight even if its client leaves.
     pub(super) async fn finish(self, writing: PendingWrite) -> Result<WriteResponse, RegionError> {
-        drop(self.turn);
+        drop((self.turn, self.pass));
         let Some(in_flight) = self.in_flight else { return writing.wait().await };
         executor::spawn_local(Class::Foreground, writing.wait().inspect(|_| drop(in_flight))).await
     }
@@ -62,6 +64,18 @@ impl Request {
         // may come after a wait for flow control, during which the peer can be elected.
         stamp.term = Some(self.shard(context)?.check_accepts_write(context)?);
         stamp.in_flight = Some(service.causal_ts.start_write(RegionId(context.region_id), stamp.ts));
+        stamp.pass = Some(service.fences.pass(RegionId(context.region_id)));
+        Ok(stamp)
+    }
+
+    /// Returns a fresh stamp that has the turn, once all writes with earlier ones are proposed.
+    pub(super) async fn stamp_in_order(&self, context: &Context, reader: RawReader) -> Outcome<Stamp> {
+        // The batch may be older than a moment that a user has noted just before. Without PD, the next call fails.
+        self.service.causal_ts.renew(&self.service.host, PD_TIMEOUT / 4).await;
+        let mut stamp = self.stamp(context, reader).await?;
+        stamp.pass = None;
+        self.keep_turn(context, &mut stamp).await?;
+        self.service.fences.drain(RegionId(context.region_id)).await?;
         Ok(stamp)
     }
 

@@ -214,15 +214,23 @@ impl Request {
         }
         let start = Bytes::from(reader.mode.prefix(&message.start_key));
         let end = if message.end_key.is_empty() { Bytes::new() } else { reader.mode.prefix(&message.end_key).into() };
-        let (host, range) = (self.service.host.clone(), (start.clone(), end.clone()));
+        let (service, range) = (self.service.clone(), (start.clone(), end.clone()));
         let changes = vec![Modify::DeleteRange { cf: reader.cf, start, end }];
-        let delete = Box::pin(self.write_with(&context, changes, WriteOptions::default(), Stamp::default()));
-        let is_in_doubt = |error: &CommandError| matches!(error, CommandError::Region(RegionError::Undetermined));
-        match reader.mode {
-            RawMode::V2 => shard::import::unlogged(&host, range, delete, is_in_doubt).await?,
-            RawMode::V1 | RawMode::V1Ttl => delete.await?,
+        if reader.mode != RawMode::V2 {
+            Box::pin(self.write_with(&context, changes, WriteOptions::default(), Stamp::default())).await?;
+            return Ok(kv::RawDeleteRangeResponse::default());
         }
-        Ok(kv::RawDeleteRangeResponse::default())
+        let gap = Box::pin(service.prepare_range_delete(context.region_id.into(), &range)).await?;
+        let delete = Box::pin(async {
+            let stamp = self.stamp_in_order(&context, reader).await?;
+            self.write_with(&context, changes, WriteOptions { range_delete_ts: stamp.ts, ..stamp.options() }, stamp)
+                .await
+        });
+        let result = delete.await;
+        if let Some(gap) = gap.filter(|_| !matches!(result, Err(CommandError::Region(RegionError::Undetermined)))) {
+            Box::pin(gap.close(result.is_ok())).await;
+        }
+        result.map(|()| kv::RawDeleteRangeResponse::default())
     }
 
     pub(super) async fn compare_and_swap(&mut self, message: kv::RawCasRequest) -> Outcome<kv::RawCasResponse> {

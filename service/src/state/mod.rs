@@ -5,8 +5,10 @@ pub(crate) mod backup_metrics;
 pub(crate) mod causal_ts;
 pub(crate) mod cdc_metrics;
 pub(crate) mod concurrency_manager;
+pub(crate) mod fences;
 pub(crate) mod health;
 pub(crate) mod intake;
+pub(crate) mod log_follower;
 pub(crate) mod metrics;
 pub(crate) mod pd_clock;
 pub(crate) mod request_stats;
@@ -76,6 +78,8 @@ pub struct TikvService {
     pub(crate) causal_ts: Rc<CausalTsProvider>,
     /// One latch per region; see `raw::order`.
     pub(crate) write_turns: Rc<Latches>,
+    pub(crate) fences: fences::Fences,
+    pub(crate) log_follower: RefCell<Option<std::rc::Weak<dyn log_follower::LogFollower>>>,
     pub(crate) response_quota: ResponseQuota,
     pub(crate) result_bytes_max: u64,
     pub(crate) key_bytes_max: usize,
@@ -103,6 +107,8 @@ impl TikvService {
             time_zones: TimeZones::default(),
             causal_ts: Rc::default(),
             write_turns: Rc::default(),
+            fences: fences::Fences::default(),
+            log_follower: RefCell::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
             result_bytes_max: config.result_bytes_max,
             key_bytes_max: config.key_bytes_max,

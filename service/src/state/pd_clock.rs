@@ -87,8 +87,13 @@ impl PdClock {
 
     /// Fetches a timestamp from PD, waiting for at most `wait`.
     pub(crate) async fn fetch(&self, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
+        self.fetch_last_of(1, host, wait).await
+    }
+
+    /// Allocates `count` timestamps, and returns the last.
+    pub(crate) async fn fetch_last_of(&self, count: u32, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
         let (reply, receiver) = reply();
-        host.control(CoreId(0), CoordinatorMessage::Timestamps { count: 1, reply });
+        host.control(CoreId(0), CoordinatorMessage::Timestamps { count, reply });
         let response = executor::timeout(wait, receiver.wait()).await.map_err(|_| NO_RESPONSE)?;
         let ts = TimeStamp(response.ok_or(CLOSING)?.map_err(|error| error.to_string())?);
         self.record(ts);

@@ -11,12 +11,11 @@ use proto::kvrpcpb::{self as kv, Context};
 
 use super::fault;
 use super::scheduler::Job;
-use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
 use engine::RegionView;
-use shard::locks::{remove_memory_locks, with_pessimistic_locks};
-use shard::{InjectedBug, RegionError, WriteOptions};
+use shard::locks::with_pessimistic_locks;
+use shard::{InjectedBug, RegionError};
 
 /// Locks per batch in a command that covers a whole region.
 const LOCKS_PER_BATCH: usize = 256;
@@ -230,36 +229,5 @@ impl Request {
             }
             from = [&last[..], &[0]].concat().into();
         }
-    }
-
-    pub(crate) async fn kv_delete_range(
-        &mut self,
-        message: kv::DeleteRangeRequest,
-    ) -> Outcome<kv::DeleteRangeResponse> {
-        let context = allow_on_full_disk(message.context.clone());
-        self.check_txn_range(&context, &message.start_key, &message.end_key)?;
-        self.check_length(&message.start_key)?;
-        self.check_length(&message.end_key)?;
-        let changes = command::delete_range(&message);
-        let Some(mvcc::Modify::DeleteRange { start, end, .. }) = changes.first().cloned() else {
-            self.leader_snapshot(&context).await?;
-            return Ok(kv::DeleteRangeResponse::default());
-        };
-        let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-        let retry = self.unsafe_retry_policy(&context, shard.ctx.config.tick);
-        let options = WriteOptions { deadline: self.deadline, retry, ..Default::default() };
-        let delete = Box::pin(async {
-            // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
-            let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
-            let done = shard.write_with(&context, changes, options).await?;
-            remove_memory_locks(&shard, region, &replaced);
-            shard.record_range_deletion(region);
-            Ok(done)
-        });
-        let done =
-            shard::import::unlogged(&self.service.host, (start, end), delete, shard::RegionError::is_undetermined)
-                .await?;
-        self.tracker.record_write(&done);
-        Ok(kv::DeleteRangeResponse::default())
     }
 }

@@ -15,9 +15,12 @@
 //! flashback. A removed version looks like a key that did not exist, so each batch is checked against the GC horizon.
 //! A flashback that fails this check can never finish, and opens the region again.
 
+use base::RegionId;
+use bytes::Bytes;
 use mvcc::txn::TimeStamp;
 use mvcc::txn::command::Flashback;
 use proto::kvrpcpb::{self as kv, Context};
+use shard::import::{OpenGap, checkpoint_log};
 use shard::{InjectedBug, RegionRead};
 
 use super::scheduler::allow_on_almost_full_disk;
@@ -37,12 +40,14 @@ impl Source {
         Source { version: TimeStamp(version), lower: lower.to_vec(), upper: upper.to_vec() }
     }
 
+    fn within<'a>(&'a self, region: &'a proto::metapb::Region) -> (&'a [u8], &'a [u8]) {
+        let ends = [&self.upper[..], &region.end_key[..]].into_iter().filter(|end| !end.is_empty());
+        (self.lower.as_slice().max(&region.start_key[..]), ends.min().unwrap_or_default())
+    }
+
     /// Checks that GC has removed nothing of it in the region of `read`.
     fn check(&self, read: &RegionRead) -> Outcome<()> {
-        let lower = self.lower.as_slice().max(&read.region.start_key[..]);
-        let ends = [&self.upper[..], &read.region.end_key[..]];
-        let upper = ends.into_iter().filter(|end| !end.is_empty()).min().unwrap_or_default();
-        super::gc_horizon::check_read(read, self.version, [(lower, upper)]).map_err(|_| {
+        super::gc_horizon::check_read(read, self.version, [self.within(&read.region)]).map_err(|_| {
             CommandError::Request(format!(
                 "GC life time is shorter than transaction duration: GC has removed versions that a flashback to {} \
                  needs in region {}; the flashback has ended there, and any keys that it has restored stay so; hold GC \
@@ -85,8 +90,38 @@ impl Request {
         service.concurrency.validate_ts(&service.host, commit_ts).await?;
         self.check_stored_ts(commit_ts.max(start_ts)).await?;
         service.concurrency.update_max_ts(commit_ts);
-        self.run_flashback(&context, start_ts, &source, work).await?;
-        shard::admin::finish_flashback(&*self.shard(&context)?, &context, start_ts).await?;
+        let region = RegionId(context.region_id);
+        let position = || service.log_follower().map(|log| log.position(region));
+        let closed = self
+            .shard(&context)?
+            .region_by_id(region)
+            .filter(|region| region.is_in_flashback && region.flashback_start_ts == start_ts.0);
+        let Some(((subscriptions, _), closed)) =
+            position().filter(|(_, resolved)| *resolved >= commit_ts.0).zip(closed)
+        else {
+            return self.commit_flashback(&context, start_ts, &source, work).await;
+        };
+        // The timestamp was fetched before the preparation. Only the present subscriptions can log versions below their
+        // checkpoint, so there is a gap until they have.
+        let range = <[_; 2]>::from(source.within(&closed)).map(Bytes::copy_from_slice);
+        let gap = Box::pin(OpenGap::new(&service.host, range.clone().into())).await?;
+        let result = Box::pin(self.commit_flashback(&context, start_ts, &source, work)).await;
+        let is_logged = result.is_ok()
+            && Box::pin(checkpoint_log(&service.host, range.into())).await
+            && position().is_some_and(|(now, _)| !now.is_empty() && now == subscriptions);
+        Box::pin(gap.close(!is_logged)).await;
+        result
+    }
+
+    async fn commit_flashback(
+        &mut self,
+        context: &Context,
+        start_ts: TimeStamp,
+        source: &Source,
+        work: Flashback,
+    ) -> Outcome<kv::FlashbackToVersionResponse> {
+        self.run_flashback(context, start_ts, source, work).await?;
+        shard::admin::finish_flashback(&*self.shard(context)?, context, start_ts).await?;
         Ok(kv::FlashbackToVersionResponse::default())
     }
 

@@ -12,6 +12,7 @@
 mod commands;
 mod coprocessor;
 mod coprocessor_pool;
+mod delete_range;
 mod fault;
 mod finish;
 mod flashback;

@@ -11,6 +11,7 @@ use mvcc::{Cf, Modify};
 use proto::kvrpcpb::Context;
 
 use crate::request::Request;
+use crate::state::fences::Pass;
 use crate::types::response::Outcome;
 use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_pessimistic_locks};
 use shard::{InjectedBug, LatchGuard, RegionError, Retry, WriteOptions};
@@ -37,6 +38,7 @@ pub(super) struct Proposal {
     pub(super) may_commit_txn: bool,
     /// The latches of the keys, held until the write completes.
     pub(super) latch_guard: LatchGuard,
+    pub(super) pass: Pass,
 }
 
 impl Request {
@@ -54,6 +56,7 @@ impl Request {
             is_pipelined,
             may_commit_txn,
             latch_guard,
+            pass,
         } = proposal;
         let (shard, region, service) = (self.shard(&context)?, RegionId(context.region_id), self.service.clone());
         let notify_waiters = move || {
@@ -80,8 +83,10 @@ impl Request {
             atomic: is_atomic,
             deadline: self.deadline,
             retry,
+            range_delete_ts: 0,
         };
         let writing = shard::start_write(&shard, &context, changes, options).await?;
+        drop(pass);
         let replaced =
             if shard.ctx.config.is_injected(InjectedBug::ReplacedMemoryLockNotRemoved) { Vec::new() } else { replaced };
         let lock_shard = shard.clone();

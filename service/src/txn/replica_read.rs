@@ -60,6 +60,12 @@ impl Request {
         let options = ReadOptions::from_context(&context, message.start_ts);
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
+        // A backup must lack the keys of every range delete below its timestamp.
+        let is_read = |start: &[u8], end: &[u8]| {
+            let mut ranges = message.ranges.iter().map(|range| clip_to_region(&Default::default(), range));
+            ranges.any(|(lower, upper)| base::keys::overlaps(start, end, &lower, &upper))
+        };
+        service.fences.wait_for(is_read).await?;
         let (_, read) = self.leader_snapshot_at(&context, options.ts).await?;
         if !self.has_bug(&context, InjectedBug::ReadSkipsMaxTsUpdate) {
             service.concurrency.update_max_ts(options.ts);

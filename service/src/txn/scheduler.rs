@@ -179,6 +179,7 @@ impl Request {
         let latch_guard = self.latch(&context, latches).await?;
         let must_sync = calculates_commit_ts && bug != Some(InjectedBug::MaxTsNotSynced);
         let region = RegionId(context.region_id);
+        let pass = service.fences.enter(region, &encoded).await?;
         let started = executor::now();
         let (read, (batch, output), met_stored_lock) = loop {
             if must_sync {
@@ -257,6 +258,7 @@ impl Request {
                 is_pipelined,
                 may_commit_txn,
                 latch_guard,
+                pass,
             };
             self.propose(proposal).await?;
         } else {

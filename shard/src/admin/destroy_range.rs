@@ -61,6 +61,7 @@ async fn destroy_range(shard: &Rc<Shard>, start: &Bytes, end: &Bytes) -> Result<
     let work = move || engine.erase(&Cf::DATA, &lower, &upper);
     executor::blocking(Class::Background, work).await?;
     drop(destruction);
+    shard.taps.interrupt(start, end);
     for peer in shard.peers.borrow_mut().values_mut() {
         peer.pessimistic_locks.remove_range(start, end);
         let region = &peer.meta.region;

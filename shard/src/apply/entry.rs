@@ -1,6 +1,8 @@
 //! Applies committed entries. Each entry yields changes in a write batch, or an error that is the same on all replicas.
 
 use base::{RegionId, StoreId, hash};
+use bytes::Bytes;
+use cdc::RangeDelete;
 use engine::{EncodedBatch, data_range};
 use mvcc::Cf;
 use proto::metapb;
@@ -14,6 +16,7 @@ use raftstore::flashback;
 use crate::apply::admin::peer_changes;
 use crate::apply::import::check_import;
 use crate::peer::{PeerMeta, WriteStats, epoch_not_match, erase_range, fold_region};
+use crate::types::range_deletes;
 use crate::types::{RegionError, flashback_error};
 
 /// The outcome of applying an entry.
@@ -62,13 +65,14 @@ pub(crate) struct Applied {
     pub(crate) txn_bytes: u64,
     /// See [`WriteStats::oldest_ts`].
     pub(crate) oldest_ts: Option<u64>,
+    pub(crate) range_deletes: Vec<RangeDelete>,
     /// Hash of the written data, for the apply hash.
     write_hash: u64,
 }
 
 impl Applied {
     fn without_writes(outcome: Outcome) -> Applied {
-        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, oldest_ts: None, write_hash: 0 }
+        Applied { outcome, bytes: 0, keys: 0, txn_bytes: 0, oldest_ts: None, range_deletes: Vec::new(), write_hash: 0 }
     }
 }
 
@@ -187,8 +191,12 @@ pub(super) fn encode_ops(
                 applied.keys += 1;
             }
             WriteOp::DeleteRange { notify_only: true, .. } => {}
-            WriteOp::DeleteRange { cf, start, end, .. } => {
+            WriteOp::DeleteRange { cf, start, end, ts, .. } => {
                 let end = if end.is_empty() { &region.end_key[..] } else { end };
+                if *ts != 0 {
+                    let [start, end] = [start, end].map(Bytes::copy_from_slice);
+                    applied.range_deletes.push(RangeDelete { start, end, ts: *ts, ..Default::default() });
+                }
                 let (start, end) = data_range(start, end);
                 batch.delete_range(to_cf(*cf), &start, &end);
                 if start < end {
@@ -197,6 +205,8 @@ pub(super) fn encode_ops(
             }
         }
     }
+    // The hash leaves the records out, because a replica of release 0.3.0 writes none.
+    range_deletes::put(batch.batch, &applied.range_deletes);
     applied.oldest_ts = written.oldest_ts();
     (Applied { write_hash: batch.hash, ..applied }, written)
 }

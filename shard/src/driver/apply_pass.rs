@@ -212,7 +212,7 @@ impl<'a> ApplyPass<'a> {
             if let Some(ts) = effect.oldest_ts {
                 self.shard.peers.plans.void(RangeChange::Versions(ts), &peer.meta.region);
             }
-            self.tapped.extend(self.shard.taps.capture(region, &entry, matches!(effect.outcome, Outcome::Done)));
+            self.tapped.extend(self.shard.taps.capture(&ctx.engine, region, &entry, &effect));
             self.txn_bytes += effect.txn_bytes;
             peer.activity.record_write(effect.keys, effect.bytes);
             let mut done = WriteResponse { index: entry.index, ..Default::default() };

@@ -25,6 +25,7 @@ use crate::driver::overtake::skip_unlogged;
 use crate::peer::{PeerMeta, erase_range, meta_from_record, range_of};
 use crate::raft::retry_on_no_space;
 use crate::snapshot::install::{ingest_files, write_snapshot_pairs};
+use crate::types::range_deletes;
 use crate::types::{
     ApplyingRecord, InjectedBug, MergeRecord, PeerRecord, RemovalRecord, ShardConfig, SplitRecord, Tombstone,
     Tombstones, decode_entries, merge_tombstones, merged_away, put_event,
@@ -367,6 +368,7 @@ impl Replay<'_> {
             self.erase_overlapping(region, &meta.region.start_key, &meta.region.end_key);
         }
         meta.put_all(&mut self.batch);
+        range_deletes::put(&mut self.batch, &record.range_deletes);
         let recovering = self.attach_log(meta, event);
         self.peers.insert(region, recovering);
         Ok(())

@@ -3,6 +3,7 @@
 pub(crate) mod due;
 mod estimate;
 mod patrol;
+mod range_deletes;
 pub(crate) mod safe_point;
 mod sweep;
 pub(crate) mod worker;

@@ -99,6 +99,7 @@ impl GcWorker {
                 }
                 if std::mem::replace(&mut round, garbage.collectable().unwrap_or(safe_points)) != round {
                     self.shard.peers.checks.transfer(Check::LaterGc, Check::Gc);
+                    super::range_deletes::collect(&self.shard, &round).await;
                 }
                 let bytes;
                 (due, bytes) = due_regions(&self.shard, &round).await;

@@ -29,7 +29,7 @@ pub use collect::collect_if_due;
 pub use confirm::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
 pub use lost::{GIVE_UP_METHOD, ImportProgress, give_up};
 pub use propose::{ImportError, ingest, write_versions};
-pub use unlogged::unlogged;
+pub use unlogged::{OpenGap, checkpoint_log, unlogged};
 
 use crate::read::wait_for_lease;
 use crate::router::core::CoreHost;

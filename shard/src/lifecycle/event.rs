@@ -34,6 +34,7 @@ use crate::peer::{
 };
 use crate::raft::{AfterFlush, Flusher, LogWriter};
 use crate::state::{EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::range_deletes;
 use crate::types::{
     InjectedBug, PeerRecord, RegionError, ShardEvent, ShardFailure, Tombstone, Tombstones, add, busy, decode_entries,
     hard_state_from_record, put_event,
@@ -134,6 +135,7 @@ pub(crate) async fn install_migrated(
     let record = lifecycle_record(event, LifecycleKind::MigratedIn, &meta, starts, &peer_record);
     let mut batch = shard.ctx.engine.batch();
     meta.put_all(&mut batch);
+    range_deletes::put(&mut batch, &peer_record.range_deletes);
     put_event(&mut batch, event);
     if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutRecord) {
         shard.write_engine(batch, WRITE_PAUSE_MAX).await?;

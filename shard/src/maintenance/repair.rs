@@ -23,6 +23,7 @@ use crate::maintenance::gaps::TakenRanges;
 use crate::peer::{Health, PeerMeta, PeerState, Phase, backoff};
 use crate::snapshot::progress::REQUEST_TIMEOUT;
 use crate::state::{CorruptFile, EngineInput, PeerInput, Shard};
+use crate::types::range_deletes;
 use crate::types::{InjectedBug, RegionError, ShardFailure, add, engine_failed, put_event};
 
 /// Maximum peers per shard that wait for a snapshot. Each lags behind its leader meanwhile.
@@ -176,6 +177,7 @@ pub(crate) fn drop_dead_files(shard: &Rc<Shard>) -> Option<Vec<u64>> {
         numbers.push(file.number);
         if file.cf == Cf::Raft {
             rewrite_raft_cf(shard, &mut batch);
+            range_deletes::forget_file(&mut batch, &file.last);
         }
         // The file's tombstones may hide the data of removed peers. Delete that data again, or dropping the file would
         // bring it back.
@@ -208,7 +210,7 @@ fn has_no_live_data(shard: &Shard, CorruptFile { file, ordinal }: &CorruptFile) 
         && !shard.incoming_ranges.borrow().values().any(|(start, end)| file.overlaps(start, end))
 }
 
-/// Rewrites the whole Raft CF from the shard's in-memory state.
+/// Rewrites the Raft CF, except for the range deletes, from the shard's in-memory state.
 fn rewrite_raft_cf(shard: &Shard, batch: &mut EncodedBatch) {
     // This range holds the apply states, the region states, `ShardState`, `PeerExtra` and `AHEAD_OF_LOG_KEY`.
     batch.delete_range(Cf::Raft, &[0x01, 0x02], &[0x01, 0x07]);

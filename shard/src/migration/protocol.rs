@@ -44,6 +44,7 @@ use crate::router::control::{CoordinatorMessage, MigrationMessage};
 use crate::router::core::CoreHost;
 use crate::router::region_map::MigrationTicket;
 use crate::state::{Departure, LifecycleInput, MigrationInput, RangePlan, Shard};
+use crate::types::range_deletes;
 use crate::types::{MigrationError, RegionError, region_of};
 
 /// Migrates `ticket.region` from a shard of this core, and returns when both sides have finished. `force` is for a
@@ -129,6 +130,8 @@ async fn install_at_target(
         Some(plan) => send_delta(host, source, ticket, delta).await.map(|()| plan)?,
         None => copy(host, source, ticket, &record.region.clone().unwrap_or_default()).await?,
     };
+    let records = range_deletes::of_region(&source.ctx.engine, record.region.get_or_insert_default()).await;
+    record.range_deletes = records.map_err(|error| MigrationError::Failed(error.to_string()))?;
     // All data is at the target now, where a later range destruction finds it.
     let region = plan.finish()?;
     (record.gc_horizon, record.gc_horizon_parts) = gc_horizon(source, &region);

@@ -222,5 +222,6 @@ pub(crate) fn build_peer_record(peer: &PeerState) -> PeerRecord {
         apply_hash: peer.meta.apply_hash.record(),
         gc_horizon: None,
         gc_horizon_parts: Vec::new(),
+        range_deletes: Vec::new(),
     }
 }

@@ -28,12 +28,11 @@ pub struct Tap {
 struct Origin {
     peer: u64,
     term: u64,
-    range_deletions: u64,
 }
 
 impl Origin {
     fn of(peer: &PeerState) -> Origin {
-        Origin { peer: peer.meta.peer.id, term: peer.role.term, range_deletions: peer.reads.range_deletions }
+        Origin { peer: peer.meta.peer.id, term: peer.role.term }
     }
 }
 
@@ -64,8 +63,13 @@ impl Tap {
         if peer.meta.applied_index > peer.raft.applied() {
             return Err(busy("the region is applying entries"));
         }
-        let state =
-            Rc::new(TapState { start, end, index: peer.meta.applied_index.into(), on_write: Box::new(on_write) });
+        let state = Rc::new(TapState {
+            start,
+            end,
+            index: peer.meta.applied_index.into(),
+            before_deletes: Default::default(),
+            on_write: Box::new(on_write),
+        });
         shard.taps.add(region, state.clone());
         Ok(Tap { shard: shard.clone(), context: context.clone(), origin: Origin::of(peer), state })
     }
@@ -83,12 +87,23 @@ impl Tap {
         })
     }
 
-    /// Returns the present data, for the blocking pool.
+    /// Returns the present data, or that before the first range delete that is not released. It is for the blocking pool.
     pub fn view(&self) -> Result<RegionView, RegionError> {
         self.with_peer(|peer| {
-            let (snapshot, region) = (self.shard.read_cache.snapshot(&self.shard.ctx.engine), &peer.meta.region);
+            let (kept, region) = (self.state.before_deletes.borrow().values().next().cloned(), &peer.meta.region);
+            let snapshot = kept.unwrap_or_else(|| self.shard.read_cache.snapshot(&self.shard.ctx.engine));
             RegionView::new(snapshot, Tier::Disk, region.start_key.clone(), region.end_key.clone())
         })
+    }
+
+    /// Lets views pass the range deletes of the entry at `index`.
+    pub fn release(&self, index: u64) {
+        self.state.before_deletes.borrow_mut().remove(&index);
+    }
+
+    /// Returns the index of the last range delete that is not released, or 0. Its write may not be passed on yet.
+    pub fn last_range_delete(&self) -> u64 {
+        self.state.before_deletes.borrow().keys().next_back().copied().unwrap_or(0)
     }
 
     fn with_peer<T>(&self, read: impl FnOnce(&PeerState) -> T) -> Result<T, RegionError> {

@@ -78,6 +78,8 @@ pub enum CoordinatorMessage {
     OpenGap { start: Bytes, end: Bytes, reply: Reply<Result<Option<u64>, CoordinatorError>> },
     /// The operation of a gap has finished, or has failed without effect. Replies even if that is not recorded.
     CloseGap { id: u64, has_effect: bool, reply: Reply<()> },
+    /// See [`checkpoint_log`](crate::import::checkpoint_log).
+    CheckpointLog { start: Bytes, end: Bytes, reply: Reply<bool> },
     /// A transaction starts waiting for a lock; `id` is unique on this node. `on_deadlock` receives the cycle, this
     /// edge first, or is dropped when the wait ends. `None` skips detection.
     Wait { id: u64, wait: mvcc::txn::Wait, on_deadlock: Option<Reply<Vec<mvcc::txn::Wait>>> },

@@ -39,6 +39,9 @@ pub(crate) struct SnapshotExtra {
     pub(crate) gc_horizon_parts: Vec<HorizonPart>,
     #[prost(message, repeated, tag = "1002")]
     pub(crate) destroyed_ranges: Vec<DestroyedRange>,
+    /// Release 0.3.0 neither sends nor reads it.
+    #[prost(message, repeated, tag = "1003")]
+    pub(crate) range_deletes: Vec<cdc::RangeDelete>,
 }
 
 /// The size and checksum of one CF's pairs.

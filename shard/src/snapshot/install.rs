@@ -25,6 +25,7 @@ use crate::router::control::SnapshotMessage;
 use crate::router::core::CoreHost;
 use crate::snapshot::verdict::{REFUSAL, may_install};
 use crate::state::{EngineInput, EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::types::range_deletes;
 use crate::types::{
     ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, TaskError, add,
     busy, engine_failed, hard_state_from_record, put_event, region_of,
@@ -269,6 +270,7 @@ async fn ingest_pairs(
     let mut batch = shard.ctx.engine.batch();
     write_snapshot_pairs(&mut batch, &ranges_to_erase(shard, &meta), &record.pairs).map_err(engine_failed)?;
     meta.put_all(&mut batch);
+    range_deletes::put(&mut batch, &peer_record.range_deletes);
     put_event(&mut batch, event);
     let corruptions_repaired = shard.repairs.corruptions_found();
     log.commit_event(applying, batch).await?;
@@ -333,6 +335,7 @@ pub(crate) async fn finish_ingest(
 
     let mut batch = shard.ctx.engine.batch();
     meta.put_all(&mut batch);
+    range_deletes::put(&mut batch, &peer_record.range_deletes);
     put_event(&mut batch, event);
     shard.write_engine(batch, WRITE_PAUSE_MAX).await?;
     insert_ingested_peer(shard, &peer_record, meta, tail, corruptions_repaired, log)?;

@@ -228,7 +228,7 @@ async fn receive_chunks(
         if data.meta.is_some() {
             let extra = SnapshotExtra::decode(chunk.data).map_err(invalid)?;
             (incoming.record.gc_horizon, incoming.record.gc_horizon_parts) = (extra.gc_horizon, extra.gc_horizon_parts);
-            destroyed = extra.destroyed_ranges;
+            (destroyed, incoming.record.range_deletes) = (extra.destroyed_ranges, extra.range_deletes);
         }
         for pair in data.data {
             incoming.add_pair(host, pair).await?;

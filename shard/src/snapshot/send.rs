@@ -21,6 +21,7 @@ use crate::snapshot::format::{
 };
 use crate::snapshot::progress::{READ_TIMEOUT, RECEIVER_TIMEOUT};
 use crate::state::{PeerInput, PlanSnapshot, Purpose, RangePlan, Shard};
+use crate::types::range_deletes;
 use crate::types::{InjectedBug, ReadyBatch, add};
 
 /// Delay before another snapshot to the same follower, during which its acknowledgement can reach the leader.
@@ -180,10 +181,12 @@ async fn send_chunks(
     }
     let meta = raft_serverpb::SnapshotMeta { cf_files: sums, ..Default::default() };
     let last = raft_serverpb::RaftSnapshotData { meta: Some(meta), ..Default::default() };
+    let records = with_keepalives(chunks, range_deletes::of_region(&shard.ctx.engine, &region)).await?;
+    let range_deletes = records.map_err(|error| SnapshotError::Engine(error.to_string()))?;
     // Read the GC horizon last, because a compaction filter may have dropped versions during the scan.
     let (gc_horizon, gc_horizon_parts) = gc_horizon(shard, &region);
     let destroyed_ranges = shard.ctx.resources.destroyed_ranges.for_snapshot(&region);
-    let extra = SnapshotExtra { gc_horizon, gc_horizon_parts, destroyed_ranges };
+    let extra = SnapshotExtra { gc_horizon, gc_horizon_parts, destroyed_ranges, range_deletes };
     let data = [last.encode_to_vec(), extra.encode_to_vec()].concat().into();
     await_receiver(chunks.send(&raft_serverpb::SnapshotChunk { data, ..Default::default() })).await?;
     Ok(())

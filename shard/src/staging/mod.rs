@@ -7,6 +7,7 @@
 mod downloads;
 mod expiry;
 mod manifest;
+mod parts;
 mod store;
 mod switches;
 mod writer;
@@ -19,7 +20,7 @@ use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 use proto::metapb::RegionEpoch;
 
-pub use downloads::{DownloadTurn, Downloads};
+pub use downloads::{DownloadTurn, Downloads, SharedPart};
 pub(crate) use expiry::align_expiry;
 pub(crate) use store::{IdleFile, StagedFile};
 pub use store::{Staging, StagingPath};

@@ -29,6 +29,8 @@ pub struct WriteOptions {
     pub deadline: Option<Instant>,
     /// Whether the client may repeat the write.
     pub retry: Retry,
+    /// The timestamp of a range delete, or 0. The caller orders the range's other writes by it.
+    pub range_delete_ts: u64,
 }
 
 impl Default for WriteOptions {
@@ -40,6 +42,7 @@ impl Default for WriteOptions {
             atomic: true,
             deadline: None,
             retry: Retry::Safe,
+            range_delete_ts: 0,
         }
     }
 }
@@ -69,10 +72,13 @@ pub async fn start_write(
         .flow
         .throttle(&shard.ctx, RegionId(context.region_id), || changes.iter().map(Modify::data_bytes).sum(), deadline)
         .await?;
-    if is_large_write(shard, &changes) {
+    if options.range_delete_ts == 0 && is_large_write(shard, &changes) {
         return Box::pin(start_large_write(shard, context, changes, options)).await;
     }
-    let entries = split_into_entries(&shard.ctx.config, RegionId(context.region_id), changes, atomic)?;
+    let mut entries = split_into_entries(&shard.ctx.config, RegionId(context.region_id), changes, atomic)?;
+    if let Some(command::WriteOp::DeleteRange { ts, .. }) = entries.last_mut().and_then(|ops| ops.last_mut()) {
+        *ts = options.range_delete_ts;
+    }
     shard.wait_for_capacity(deadline).await?;
     PendingWrite::of(entries.iter().map(|ops| {
         propose_write(shard, context, ops, options, |peer| Ok(EncodedEntry::new(&peer.meta, &header(peer), ops)))

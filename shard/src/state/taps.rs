@@ -6,11 +6,14 @@ use std::rc::Rc;
 
 use base::RegionId;
 use bytes::Bytes;
+use cdc::RangeDelete;
+use engine::{Engine, EngineSnapshot};
 use mvcc::Modify;
 use raftstore::command::{Command, WriteOp};
 use raftstore::eraftpb::Entry;
 
-use crate::apply::to_cf;
+use crate::apply::entry::Applied;
+use crate::apply::{Outcome, to_cf};
 
 /// A larger entry goes to all taps of its region, because decoding it would hold the Raft loop up.
 const ROUTED_BYTES_MAX: usize = 256 << 10;
@@ -20,23 +23,32 @@ const UNROUTED_TAPS_MAX: usize = 4;
 
 /// A write entry that is in the engine.
 #[derive(Clone)]
-pub struct AppliedWrite(Entry);
+pub struct AppliedWrite {
+    entry: Entry,
+    /// The range deletes among its changes.
+    pub range_deletes: Vec<RangeDelete>,
+}
 
 impl AppliedWrite {
+    /// Returns the entry's index.
+    pub fn index(&self) -> u64 {
+        self.entry.index
+    }
+
     /// Returns the memory that it keeps in use.
     pub fn bytes(&self) -> usize {
-        size_of::<Entry>() + self.0.data.len()
+        size_of::<AppliedWrite>() + self.entry.data.len()
     }
 
     /// Decodes the changes, which share the entry's buffer.
     pub fn changes(&self) -> Vec<Modify> {
-        let share = |bytes| self.0.data.slice_ref(bytes);
+        let share = |bytes| self.entry.data.slice_ref(bytes);
         let convert = |op| match op {
             WriteOp::Put { cf, key, value } => {
                 Some(Modify::Put { cf: to_cf(cf), key: share(key), value: share(value) })
             }
             WriteOp::Delete { cf, key } => Some(Modify::Delete { cf: to_cf(cf), key: share(key) }),
-            WriteOp::DeleteRange { cf, start, end, notify_only } => {
+            WriteOp::DeleteRange { cf, start, end, notify_only, .. } => {
                 (!notify_only).then(|| Modify::DeleteRange { cf: to_cf(cf), start: share(start), end: share(end) })
             }
         };
@@ -55,7 +67,7 @@ impl AppliedWrite {
     }
 
     fn ops(&self) -> Vec<WriteOp<&[u8]>> {
-        match Command::decode(&self.0) {
+        match Command::decode(&self.entry) {
             Ok(Command::Write(write)) => write.ops,
             _ => unreachable!("the entry was applied as a write"),
         }
@@ -74,6 +86,8 @@ pub(crate) struct TapState {
     pub(crate) end: Bytes,
     /// The last index up to which the tap has seen every entry.
     pub(crate) index: Cell<u64>,
+    /// By index: the data before each range delete, which the rows of earlier entries may need.
+    pub(crate) before_deletes: RefCell<BTreeMap<u64, EngineSnapshot>>,
     pub(crate) on_write: Box<dyn Fn(AppliedWrite)>,
 }
 
@@ -102,12 +116,30 @@ impl Taps {
         }
     }
 
-    /// Keeps an entry if its region has a tap.
-    pub(crate) fn capture(&self, region: RegionId, entry: &Entry, is_accepted: bool) -> Option<TappedEntry> {
-        self.0.borrow().contains_key(&region).then(|| {
-            let write = (is_accepted && Command::is_write(entry)).then(|| AppliedWrite(entry.clone()));
-            TappedEntry { region, index: entry.index, write }
-        })
+    /// Ends the taps of a range that has changed without an entry.
+    pub(crate) fn interrupt(&self, start: &[u8], end: &[u8]) {
+        let regions = self.0.borrow();
+        let taps = regions.values().flatten().filter(|tap| base::keys::overlaps(&tap.start, &tap.end, start, end));
+        taps.for_each(|tap| tap.index.set(0));
+    }
+
+    /// Keeps an entry if its region has a tap. The engine must not have it yet.
+    pub(crate) fn capture(
+        &self,
+        engine: &Engine,
+        region: RegionId,
+        entry: &Entry,
+        effect: &Applied,
+    ) -> Option<TappedEntry> {
+        for tap in self.0.borrow().get(&region)? {
+            if effect.range_deletes.iter().any(|delete| delete.within(&tap.start, &tap.end).is_some()) {
+                // It lacks the batch's earlier entries, but has all that their commands have read under their latches.
+                tap.before_deletes.borrow_mut().insert(entry.index, engine.snapshot());
+            }
+        }
+        let write = (matches!(effect.outcome, Outcome::Done) && Command::is_write(entry))
+            .then(|| AppliedWrite { entry: entry.clone(), range_deletes: effect.range_deletes.clone() });
+        Some(TappedEntry { region, index: entry.index, write })
     }
 
     /// Passes an entry on once the engine has it. A tap that has missed one gets no more.

@@ -137,7 +137,7 @@ fn write_op(change: Modify) -> command::WriteOp {
         Modify::Put { cf, key, value } => command::WriteOp::Put { cf: cf_name(cf), key, value },
         Modify::Delete { cf, key } => command::WriteOp::Delete { cf: cf_name(cf), key },
         Modify::DeleteRange { cf, start, end } => {
-            command::WriteOp::DeleteRange { cf: cf_name(cf), start, end, notify_only: false }
+            command::WriteOp::DeleteRange { cf: cf_name(cf), start, end, notify_only: false, ts: 0 }
         }
     }
 }

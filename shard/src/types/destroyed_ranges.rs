@@ -50,6 +50,13 @@ impl DestroyedRanges {
             .any(|range| range.start_key <= key && key < range.end_key)
     }
 
+    /// Returns whether a part of the encoded range `[start, end)` is known to have been destroyed after a Unix time.
+    pub fn has_any_after(&self, start: &[u8], end: &[u8], time_s: u64) -> bool {
+        let (all, [start, end]) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner).clone(), [start, end].map(hex::encode_upper));
+        all.iter().any(|range| range.destroyed_at_s > time_s && range.overlaps(&start, &end))
+    }
+
     /// Returns the ranges whose data a snapshot of `region` may lack.
     pub(crate) fn for_snapshot(&self, region: &metapb::Region) -> Vec<DestroyedRange> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();

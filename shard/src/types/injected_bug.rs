@@ -241,6 +241,8 @@ pub enum InjectedBug {
     LogFileNamesCollide,
     /// It records no imports and range deletions.
     LogOmitsGaps,
+    /// An incremental scan leaves the range deletes out.
+    ScanOmitsRangeDeletes,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use base::Instant;
+
 /// Node-wide settings for log backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct LogBackupConfig {
@@ -30,7 +32,7 @@ pub struct GapSwitch(Mutex<Operations>);
 
 #[derive(Default)]
 struct Operations {
-    needs_records: bool,
+    needs_records_from: Option<Instant>,
     started: u64,
     running: BTreeSet<u64>,
 }
@@ -43,9 +45,12 @@ pub(crate) struct Operation<'a> {
 }
 
 impl GapSwitch {
-    /// Applies to the operations that start from now on.
-    pub fn set(&self, is_on: bool) {
-        self.operations().needs_records = is_on;
+    /// How long a node relies on PD's answer that there is no task. A log can thus begin without a node that is away.
+    pub const LEASE: Duration = Duration::from_secs(20);
+
+    /// Makes the operations that start at `time` or later ask for a record.
+    pub fn switch_on_at(&self, time: Instant) {
+        self.operations().needs_records_from = Some(time);
     }
 
     /// Waits for the operations that are running now, which a new task has not recorded.
@@ -60,7 +65,8 @@ impl GapSwitch {
         let operations = &mut *self.operations();
         operations.started += 1;
         operations.running.insert(operations.started);
-        Operation { switch: self, number: operations.started, needs_record: operations.needs_records }
+        let needs_record = operations.needs_records_from.is_some_and(|time| time <= executor::now());
+        Operation { switch: self, number: operations.started, needs_record }
     }
 
     fn operations(&self) -> MutexGuard<'_, Operations> {

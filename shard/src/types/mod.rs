@@ -24,6 +24,7 @@ pub(crate) mod operator;
 pub(crate) mod overload;
 pub(crate) mod peer_registry;
 pub(crate) mod promises;
+pub(crate) mod range_deletes;
 pub(crate) mod range_index;
 pub(crate) mod ready;
 pub(crate) mod records;

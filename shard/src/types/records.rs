@@ -54,6 +54,9 @@ pub struct PeerRecord {
     /// Replaces `gc_horizon` if the region has several safe points. Emptied before this record is written.
     #[prost(message, repeated, tag = "14")]
     pub gc_horizon_parts: Vec<HorizonPart>,
+    /// The range deletes that the copied data has undergone.
+    #[prost(message, repeated, tag = "15")]
+    pub range_deletes: Vec<cdc::RangeDelete>,
 }
 
 /// The GC horizon of a part of a region that has one safe point.

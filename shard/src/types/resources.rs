@@ -42,6 +42,8 @@ pub struct NodeResources {
     pub(crate) gc_backlog: GcBacklog,
     /// The bits of `gc.ratio-threshold`.
     gc_ratio: AtomicU64,
+    /// Whether PD records that GC was stopped on some node.
+    pub is_gc_stopped_in_cluster: AtomicBool,
     /// How often GC was stopped. Stops before the last start count once.
     pub gc_stops: AtomicU64,
     /// The same limit for size scans. They take a whole region at once, behind which GC must not queue.
@@ -60,6 +62,10 @@ pub struct NodeResources {
     pub import_switches: ImportSwitches,
     /// The queue and the speed limit of downloads.
     pub downloads: Downloads,
+    /// `cdc.min-ts-interval`.
+    pub cdc_interval: OnlineDuration,
+    /// `log-backup.max-flush-interval`.
+    pub log_flush_interval: OnlineDuration,
     /// Whether the gaps of a log backup are recorded.
     pub gap_switch: GapSwitch,
     /// The stores whose Raft messages are refused.
@@ -72,6 +78,22 @@ pub struct NodeResources {
     pub(crate) liveness: Liveness,
     pub(crate) log_budget: LogBudget,
     pub(crate) peers: Arc<PeerRegistry>,
+}
+
+/// A positive duration that may replace a configured one at run time.
+#[derive(Default)]
+pub struct OnlineDuration(AtomicU64);
+
+impl OnlineDuration {
+    /// Replaces the value.
+    pub fn set(&self, value: std::time::Duration) {
+        self.0.store(value.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the value, or `configured` if none was set.
+    pub fn or(&self, configured: std::time::Duration) -> std::time::Duration {
+        Some(self.0.load(Ordering::Relaxed)).filter(|ms| *ms > 0).map_or(configured, std::time::Duration::from_millis)
+    }
 }
 
 /// Tells the other stores, until it is dropped, that this node gets no timestamps from PD.
@@ -116,7 +138,10 @@ impl NodeResources {
             gc_io,
             gc_backlog: GcBacklog::default(),
             gc_ratio: NodeResources::DEFAULT_GC_RATIO.to_bits().into(),
+            is_gc_stopped_in_cluster: AtomicBool::new(false),
             gc_stops: AtomicU64::new(0),
+            cdc_interval: OnlineDuration::default(),
+            log_flush_interval: OnlineDuration::default(),
             gap_switch: GapSwitch::default(),
             background: Arc::default(),
             lock_bytes,
@@ -139,9 +164,10 @@ impl NodeResources {
         self.gc_stops.fetch_add((ratio < 0.0).into(), Ordering::SeqCst);
     }
 
-    /// Returns whether that is negative, so that no version may be collected.
+    /// Returns whether that is negative here or on another node, so that no version may be collected.
     pub fn is_gc_stopped(&self) -> bool {
         f64::from_bits(self.gc_ratio.load(Ordering::SeqCst)) < 0.0
+            || self.is_gc_stopped_in_cluster.load(Ordering::SeqCst)
     }
 
     /// Returns the share of garbage from which a region is swept.

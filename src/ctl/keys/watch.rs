@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use client::{Change, ChangeFeed, FeedOptions, KeyRange};
+use client::{Change, ChangeFeed, DeletedRange, Extras, FeedOptions, KeyRange};
 use serde_json::{Value, json};
 
 use super::gc_hold::GcHold;
@@ -51,6 +51,7 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
         is_raw: session.scope.mode == Mode::Raw,
         checkpoint,
         sort_bytes: (args.sort_memory as usize) << 20,
+        extras: Extras { range_deletes: true, imports: false },
     };
     let result = watch.follow(ChangeFeed::new(&session.stores, options), until).await;
     watch.hold.release(checkpoint).await;
@@ -100,7 +101,25 @@ impl Watch<'_> {
         lines.try_for_each(|line| self.keys.console.print(&(escape::json(&line) + "\n")))
     }
 
+    /// A program that knows no range deletes takes the line for a resolved timestamp.
+    fn describe_range(&self, change: &Change, range: &DeletedRange) -> Value {
+        let (scope, console) = (&self.session.scope, &self.keys.console);
+        let end = if range.end == scope.full_end(b"") { &[] } else { scope.user_key(&range.end) };
+        let mut delete = json!({
+            "commit_ts": change.commit_ts.to_string(),
+            "start_key": console.key(scope.user_key(&change.key)),
+            "end_key": console.key(end),
+        });
+        if let Some(ts) = range.intact_until {
+            delete["incomplete_after_ts"] = ts.to_string().into();
+        }
+        json!({ "resolved_ts": (change.commit_ts - 1).to_string(), "delete_range": delete })
+    }
+
     fn describe(&self, change: &Change) -> Value {
+        if let Some(range) = &change.range {
+            return self.describe_range(change, range);
+        }
         let (key, op) =
             (self.session.scope.user_key(&change.key), if change.value.is_some() { "put" } else { "delete" });
         let mut line =

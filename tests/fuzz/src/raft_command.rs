@@ -38,7 +38,7 @@ pub(crate) fn seeds() -> Vec<Bytes> {
     let ops = [
         WriteOp::Put { cf: CfName::Default, key: "key", value: "value" },
         WriteOp::Delete { cf: CfName::Lock, key: "key" },
-        WriteOp::DeleteRange { cf: CfName::Write, start: "a", end: "b", notify_only: true },
+        WriteOp::DeleteRange { cf: CfName::Write, start: "a", end: "b", notify_only: true, ts: 7 },
     ];
     let compact = AdminRequest {
         cmd_type: AdminCmdType::CompactLog.into(),

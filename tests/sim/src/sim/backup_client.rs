@@ -17,8 +17,8 @@ use super::pd_group::PD_ENDPOINTS;
 
 /// How long a step is retried without progress.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a failed backup holds GC back.
-const GC_TTL: Duration = Duration::from_secs(30);
+/// How long a failed backup or restore holds GC back.
+pub(super) const GC_TTL: Duration = Duration::from_secs(30);
 
 /// Backs up the selected keys to `location`. Returns the timestamp of the snapshot, which is 0 for raw data.
 ///

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::client::{Change, ChangeFeed, Client, FeedOptions, KeyRange, LockPolicy, Timeouts};
+use ::client::{Change, ChangeFeed, Client, Extras, FeedOptions, KeyRange, LockPolicy, Timeouts};
 use base::Prng;
 use bytes::Bytes;
 use checkers::txn::Txn;
@@ -17,6 +17,9 @@ use super::pd_group::PD_ENDPOINTS;
 use super::workload::History;
 
 const TIMEOUTS: Timeouts = Timeouts { call: Duration::from_secs(3), retry: Duration::from_secs(5) };
+
+/// The values of a range, by key.
+pub(super) type Contents = BTreeMap<Bytes, Bytes>;
 
 /// What one subscriber has received.
 struct Received {
@@ -30,6 +33,8 @@ struct Received {
 pub(super) struct ChangeFeeds {
     /// Keys, commit timestamps and values. The timestamp of a raw write is unknown, and 0.
     expected: RefCell<BTreeSet<(Bytes, u64, Option<Bytes>)>>,
+    /// What scans have found in a range at a timestamp.
+    contents: RefCell<Vec<(KeyRange, u64, Contents)>>,
     started: Cell<usize>,
     finished: RefCell<Vec<Received>>,
     is_ending: Cell<bool>,
@@ -40,6 +45,10 @@ impl ChangeFeeds {
         if self.started.get() > 0 {
             self.expected.borrow_mut().insert((key.clone(), commit_ts, value));
         }
+    }
+
+    pub(super) fn expect_contents(&self, range: KeyRange, ts: u64, contents: Contents) {
+        self.contents.borrow_mut().push((range, ts, contents));
     }
 
     /// Counts subscribers, each of which must [`deliver`](Self::deliver) once the run [is ending](Self::is_ending).
@@ -55,6 +64,7 @@ impl ChangeFeeds {
     pub(super) fn deliver(&self, range: KeyRange, resolved: u64, changes: Vec<Change>) {
         let received = Received { range, resolved, changes };
         self.check_expected(&received, received.range.start[0] == b'r');
+        self.check_contents(&received);
         self.finished.borrow_mut().push(received);
     }
 
@@ -82,11 +92,36 @@ impl ChangeFeeds {
                 let old_value = values.insert(key.clone(), value.clone()).flatten().unwrap_or_default();
                 assert_eq!(
                     received.next(),
-                    Some(&Change { commit_ts, key, value, old_value, expires: 0 }),
+                    Some(&Change { commit_ts, key, value, old_value, ..Change::default() }),
                     "a feed differs"
                 );
             }
             assert_eq!(received.next(), None, "a feed has a change that was not committed");
+        }
+    }
+
+    /// Checks that the changes up to each observed moment add up to its contents, except where a later range delete says
+    /// that changes are missing.
+    fn check_contents(&self, Received { range: followed, changes, .. }: &Received) {
+        let observed = self.contents.borrow();
+        for (range, ts, expected) in observed.iter().filter(|(range, ..)| followed.covers(range) && !has_lost_records())
+        {
+            let (mut copy, mut expected) = (Contents::new(), expected.clone());
+            for change in changes.iter().filter(|change| base::keys::contains(&range.start, &range.end, &change.key)) {
+                let is_kept = |key: &Bytes, _: &mut Bytes| match &change.range {
+                    Some(deleted) => !base::keys::contains(&change.key, &deleted.end, key),
+                    None => *key != change.key,
+                };
+                if change.commit_ts <= *ts {
+                    copy.retain(is_kept);
+                    copy.extend(change.value.clone().map(|value| (change.key.clone(), value)));
+                } else if change.range.as_ref().and_then(|deleted| deleted.intact_until).is_some_and(|last| last < *ts)
+                {
+                    copy.retain(is_kept);
+                    expected.retain(is_kept);
+                }
+            }
+            assert_eq!(copy, expected, "a feed of {range} differs at {ts}");
         }
     }
 
@@ -99,6 +134,11 @@ impl ChangeFeeds {
             expected.difference(&received).find(|(key, ..)| base::keys::contains(&range.start, &range.end, key));
         assert_eq!(missed, None, "a feed has missed a change");
     }
+}
+
+/// Returns whether a store has dropped a corrupt SST with records of range deletes.
+pub(super) fn has_lost_records() -> bool {
+    base::rare::counts().contains_key("records of range deletes lost")
 }
 
 /// Returns the ranges of a run's workloads.
@@ -119,11 +159,18 @@ pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) 
     let sort_bytes = if prng.one_in(3) { 30_000 } else { usize::MAX };
     async move {
         let client = Box::pin(connect(&history)).await;
-        let open =
-            |checkpoint| ChangeFeed::new(&client, FeedOptions { range: range.clone(), is_raw, checkpoint, sort_bytes });
+        let open = |checkpoint| {
+            let extras = Extras { range_deletes: !has_lost_records(), imports: false };
+            ChangeFeed::new(&client, FeedOptions { range: range.clone(), is_raw, checkpoint, sort_bytes, extras })
+        };
         let (mut feed, mut changes, mut end) = (open(checkpoint), Vec::new(), None);
         while end.is_none_or(|end| feed.resolved() < end) {
-            changes.extend(feed.next().await.expect("a feed fails"));
+            match feed.next().await {
+                Err(error) if has_lost_records() && error.to_string().contains("no longer knows") => {
+                    (feed, end) = (open(feed.resolved()), None);
+                }
+                next => changes.extend(next.expect("a feed fails")),
+            }
             hold.raise(feed.resolved());
             match prng.below(100) {
                 _ if end.is_some() => tracing::debug!(%range, cause = feed.last_failure(), "a feed catches up"),

@@ -412,6 +412,9 @@ impl Cluster {
             };
             config.cores = self.prng.range(1, most + 1) as usize;
             config.shard.poses_as_old_release = self.plan.is_mixed() && self.prng.one_in(20);
+            if config.shard.poses_as_old_release {
+                base::rare::reached("store of an older release");
+            }
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();

@@ -47,7 +47,9 @@ impl Cluster {
         let region = self.views().iter().find_map(|view| view.region_of(key))?;
         let id = RegionId(region.id);
         let peer = self.leaders.lock().unwrap_or_else(PoisonError::into_inner).last(id)?;
-        let store = region.peers.iter().find(|candidate| candidate.id == peer.0)?.store_id;
+        // A replica that may get no snapshot can lack the latest peers for good.
+        let regions: Vec<_> = self.views().iter().filter_map(|view| view.region_of(key)).collect();
+        let store = regions.iter().flat_map(|region| &region.peers).find(|candidate| candidate.id == peer.0)?.store_id;
         let index = self.nodes.iter().position(|node| node.serving_store.load(Ordering::Relaxed) == store)?;
         Some(Leader { region: id, peer, node: index })
     }

@@ -5,28 +5,51 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::client::{Change, Client, Extent, KeyRange, LockPolicy, Region};
+use ::client::{Change, Client, DeletedRange, Extent, KeyRange, LockPolicy, Region};
 use backup::log::{self, Log};
-use backup::{ExistingKeys, PointInTime};
+use backup::{Cause, ExistingKeys, PointInTime};
 use base::Prng;
 use bytes::Bytes;
-use proto::cdcpb::event::Row;
+use external_storage::sim::with_files;
 use proto::cdcpb::event::row::OpType;
 use proto::kvrpcpb::ScanLockRequest;
 
 use super::backup_client::{
-    Error, Selection, Silent, StorageFaults, archive, connect, restore_with, set_storage_faults,
+    Error, GC_TTL, Selection, Silent, StorageFaults, archive, connect, reset_storage, restore_with, set_storage_faults,
 };
-use super::change_feeds;
+use super::cluster::RECOVERY_LIMIT;
 use super::workload::History;
+use super::{Cluster, Feature, Plan, change_feeds};
 
 const LOCATION: &str = "log";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a client looks for the checkpoint that it needs.
 const POLLS_MAX: usize = 30;
 
-/// Values by commit timestamp and key.
-type Commits = BTreeMap<(u64, Bytes), Option<Bytes>>;
+/// Changes by commit timestamp and key.
+type Commits = BTreeMap<(u64, Bytes), Change>;
+
+/// What the model knows that may make a restore impossible. Any other refusal is a failure.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Excuses {
+    /// Something was imported or restored into the range.
+    pub(super) has_gap: bool,
+    /// A range delete after the moment may have met locks, or a log that had not read or stored the changes before it.
+    pub(super) may_lose_history: bool,
+}
+
+impl Excuses {
+    /// Adds that range deletes are gaps before an upgrade.
+    pub(super) fn under(self, plan: &Plan) -> Excuses {
+        let has_old_store = base::rare::counts().contains_key("store of an older release");
+        Excuses { has_gap: self.has_gap || has_old_store || plan.has(Feature::ClosedGate), ..self }
+    }
+}
+
+/// Counts the subscriptions that a full buffer has ended.
+pub(super) fn buffer_stalls() -> u64 {
+    base::rare::counts().get("the buffer of a log backup is full").copied().unwrap_or(0)
+}
 
 /// Starts the task. A failure of the storage could leave the place reserved, so there is none meanwhile.
 pub(super) async fn start(flush_interval: Duration) {
@@ -71,16 +94,23 @@ pub(super) fn reader(history: Rc<History>, mut prng: Prng) -> impl Future<Output
 async fn read(position: u64, commits: &mut Commits) -> Result<u64, Error> {
     let archive = archive(LOCATION).await;
     let log = Log::open(&archive).await?;
-    let add = |row: Row| {
-        // A later copy of an expired value is a delete.
-        let known = commits.entry((row.commit_ts, row.key.clone())).or_default();
-        *known = known.take().or((row.op_type() == OpType::Put).then_some(row.value));
-        Ok(())
-    };
-    if log.index.checkpoint > position {
-        log.read(position, log.index.checkpoint, &Silent, add).await?;
+    if log.index.checkpoint <= position {
+        return Ok(position);
     }
-    Ok(position.max(log.index.checkpoint))
+    let (rows, deletes) = log.changes(position, log.index.checkpoint, &Silent).await?;
+    for row in rows {
+        // A later copy of an expired value is a delete.
+        let known = &mut commits.entry((row.commit_ts, row.key.clone())).or_default().value;
+        *known = known.take().or((row.op_type() == OpType::Put).then_some(row.value));
+    }
+    for delete in deletes {
+        let Some(KeyRange { start, end }) = KeyRange::new(&delete.start, &delete.end).user_keys() else { continue };
+        let known = &mut commits.entry((delete.ts, start)).or_default().range;
+        let known = known.get_or_insert_with(|| Box::new(DeletedRange { end: end.clone(), intact_until: None }));
+        known.end = end.max(known.end.clone());
+        known.intact_until = known.intact_until.into_iter().chain(delete.intact_until).min();
+    }
+    Ok(log.index.checkpoint)
 }
 
 fn check_failure(error: &Error) {
@@ -91,9 +121,9 @@ fn changes_in(commits: &Commits, range: &KeyRange) -> Vec<Change> {
     let mut values = BTreeMap::new();
     let selected =
         commits.clone().into_iter().filter(|((_, key), _)| base::keys::contains(&range.start, &range.end, key));
-    let changes = selected.map(|((commit_ts, key), value)| {
-        let old_value = values.insert(key.clone(), value.clone()).flatten().unwrap_or_default();
-        Change { commit_ts, key, value, old_value, expires: 0 }
+    let changes = selected.map(|((commit_ts, key), change)| {
+        let old_value = values.insert(key.clone(), change.value.clone()).flatten().unwrap_or_default();
+        Change { commit_ts, key, old_value, ..change }
     });
     changes.collect()
 }
@@ -122,17 +152,76 @@ pub(super) async fn reaches(ts: u64) -> bool {
     false
 }
 
-/// Rolls the backup in `location` forward to `to`, in place of the present keys. Returns `false` if a gap prevents that.
-pub(super) async fn restore(location: &str, to: u64) -> Result<bool, Error> {
-    let point = PointInTime { log: archive(LOCATION).await, to: Some(to), sort_bytes: 2000 };
-    match Box::pin(restore_with(location, Some(&point), ExistingKeys::Replace)).await {
-        Err(Error::Gap { .. }) => {
+/// Copies the running log as a sync tool does: it lists the files, and reads them later. Of the files that have appeared
+/// meanwhile, it finds only some. Returns the prefix of the copy's URLs.
+async fn copy_to(location: &str) -> String {
+    let (source, target) = (format!("{}/", archive(LOCATION).await), format!("{}/", archive(location).await));
+    let listed = with_files(|files| files.clone());
+    executor::sleep(Duration::from_millis(executor::with_rng(|prng| prng.below(1500)))).await;
+    for (url, contents) in with_files(|files| files.clone()) {
+        let Some(name) = url.strip_prefix(&source) else { continue };
+        if listed.contains_key(&url) || executor::with_rng(|prng| prng.one_in(2)) {
+            with_files(|files| files.insert(format!("{target}{name}"), contents));
+        } else {
+            base::rare::reached("restore from a copy with missing files");
+        }
+    }
+    target
+}
+
+/// Rolls the backup in `location` forward to `to`, in place of the present keys, with the log or a copy of it. Returns
+/// `false` after a refusal that is excused.
+pub(super) async fn restore(location: &str, to: u64, excuses: Excuses) -> Result<bool, Error> {
+    let (name, threads) = (format!("copy-for-{location}"), executor::with_rng(|prng| prng.range(1, 4)) as usize);
+    let copy = if executor::with_rng(|prng| prng.one_in(2)) { Some(copy_to(&name).await) } else { None };
+    let log = archive(if copy.is_some() { &name } else { LOCATION }).await;
+    let point = PointInTime { log, to: Some(to), skips_gaps: false, sort_bytes: 2000, threads, gc_ttl: GC_TTL };
+    let result = Box::pin(restore_with(location, Some(&point), ExistingKeys::Replace)).await;
+    with_files(|files| files.retain(|url, _| copy.as_ref().is_none_or(|prefix| !url.starts_with(prefix))));
+    match result {
+        Err(Error::Gap { obstacle, .. }) => {
+            let is_excused = match obstacle.cause {
+                Cause::Gap { .. } => excuses.has_gap || change_feeds::has_lost_records(),
+                Cause::EarlyDelete(_) => excuses.may_lose_history,
+                Cause::DeleteDuringBackup(_) => false,
+            };
+            assert!(is_excused, "the restore of {location} to {to} is refused without a reason: {obstacle:?}");
             base::rare::reached("restore refused across a gap");
             Ok(false)
         }
-        Err(error @ (Error::Damaged(_) | Error::Log(_) | Error::OutsideWindow { .. })) => {
+        // A late request of an interrupted run.
+        Err(Error::Invalid(why)) if why.contains("has changed while") => Err(Error::Invalid(why)),
+        Err(
+            error @ (Error::Damaged(_)
+            | Error::DamagedLog { .. }
+            | Error::Log(_)
+            | Error::OutsideWindow { .. }
+            | Error::Invalid(_)),
+        ) => {
             panic!("a restore has failed: {error}")
         }
         result => result.map(|()| true),
+    }
+}
+
+impl Cluster {
+    /// Cuts a node from PD that leads the first region, which makes it the advancer, or that leads another.
+    ///
+    /// # Panics
+    /// If the checkpoint stands still for a minute.
+    pub fn log_with_a_leader_cut_from_pd(mut self, leads_first: bool) {
+        reset_storage(self.seed, StorageFaults::default());
+        let (client, second) = (self.start_scenario(), base::codec::memcomparable(b"second"));
+        self.split_at(&second, RECOVERY_LIMIT);
+        self.block_on(RECOVERY_LIMIT, start(Duration::from_secs(1)));
+        self.ensure_leader_on(b"first", 0);
+        self.ensure_leader_on(&second, 1);
+        self.run_for(Duration::from_secs(2));
+        self.partition_from_pd(self.nodes[usize::from(!leads_first)].sim);
+        self.run_for(Duration::from_secs(1));
+        self.block_on(Duration::from_secs(60), async move {
+            let now = client.pd.timestamp().await.expect("PD is up");
+            while !reaches(now).await {}
+        });
     }
 }

@@ -82,6 +82,9 @@ pub(super) struct History {
     counters: RefCell<BTreeMap<Bytes, (u64, u64)>>,
 }
 
+/// Starts the keys of the queues, which check themselves.
+pub(super) const QUEUE_PREFIX: &str = "Q";
+
 pub(super) fn count(cell: &Cell<u64>) {
     cell.set(cell.get() + 1);
 }
@@ -117,7 +120,10 @@ impl History {
             }
         }
         let unexpected = found.keys().filter(|key| {
-            !HotKeys::is_key(key) && !written.contains(**key) && !self.counters.borrow().contains_key(**key)
+            !HotKeys::is_key(key)
+                && !key.starts_with(QUEUE_PREFIX.as_bytes())
+                && !written.contains(**key)
+                && !self.counters.borrow().contains_key(**key)
         });
         match unexpected.count() {
             0 => Ok(()),
@@ -136,11 +142,13 @@ pub(super) struct Worker {
     history: Rc<History>,
     stop: Rc<Cell<bool>>,
     values_generated: u64,
+    /// Whether a restore has left a gap in the log, which lasts long if a request had no outcome.
+    has_restored: bool,
 }
 
 impl Worker {
     pub(super) fn new(number: u64, seed: u64, history: Rc<History>, stop: Rc<Cell<bool>>) -> Worker {
-        Worker { number, prng: Prng::new(seed), history, stop, values_generated: 0 }
+        Worker { number, prng: Prng::new(seed), history, stop, values_generated: 0, has_restored: false }
     }
 
     pub(super) async fn run(mut self) {
@@ -285,6 +293,7 @@ impl Worker {
         if history.plan.has(Feature::LogBackup) && self.prng.one_in(2) {
             return Box::pin(self.roll_forward(client, &location, (start, end), saved)).await;
         }
+        self.has_restored = true;
         // A restore compares its result with the backup only if the range was empty.
         let deleted = if self.prng.one_in(2) { (start, end) } else { self.range() };
         self.delete_range(client, deleted).await;
@@ -326,7 +335,9 @@ impl Worker {
             false => self.put(client, BATCHED_CALLS).await,
         }
         let keys = history.keys.written(range.0..range.1);
-        let (hold, restored) = (history.gc_holds.hold(), log_backup::restore(location, to).await);
+        let has_gap = std::mem::replace(&mut self.has_restored, true) || history.imports.is_some();
+        let excuses = log_backup::Excuses { has_gap, may_lose_history: false }.under(&history.plan);
+        let (hold, restored) = (history.gc_holds.hold(), log_backup::restore(location, to, excuses).await);
         match restored {
             Ok(true) => base::rare::reached("raw range restored to a moment"),
             Ok(false) => return,

@@ -20,3 +20,11 @@ fn a_restore_of_ssts_needs_only_a_quorum() {
         restore_without_a_node(seed, 0);
     }
 }
+
+#[test]
+fn a_node_that_is_cut_from_pd_stops_no_log() {
+    for seed in 0..4 {
+        Cluster::new(seed, Plan { nodes: 3, focus: Focus::FaultFree, ..Plan::default() })
+            .log_with_a_leader_cut_from_pd(seed % 2 == 0);
+    }
+}

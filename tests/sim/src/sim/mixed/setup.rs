@@ -12,7 +12,7 @@ use crate::sim::backup_client::{StorageFaults, reset_storage};
 use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::hot_keys::{self, ClientMode};
 use crate::sim::pd_group::PD_ENDPOINTS;
-use crate::sim::txn::{TABLES, careless};
+use crate::sim::txn::{TABLES, careless, queue};
 use crate::sim::workload::{History, Worker};
 use crate::sim::{Cluster, Feature, change_feeds, log_backup, operators};
 
@@ -84,6 +84,7 @@ impl Cluster {
             self.sim.spawn_on(self.client, change_feeds::subscriber(history.clone(), range, prng.fork()));
         }
         let (history, stop) = (|| history.clone(), || stop.clone());
+        tasks.extend(queue::task(history(), stop(), prng).map(|task| task.boxed_local()));
         if plan.has(Feature::Raw) {
             tasks.extend(
                 (0..RAW_WORKERS)

@@ -136,7 +136,7 @@ impl DeleteRangeWorkload {
 }
 
 /// Deletes the part of `[cursor, end)` that is in `cursor`'s region. Returns the end of that part.
-async fn remove_part(client: &TxnClient, cursor: &Bytes, end: &Bytes) -> Result<Bytes, RpcError> {
+pub(super) async fn remove_part(client: &TxnClient, cursor: &Bytes, end: &Bytes) -> Result<Bytes, RpcError> {
     let cached = client.locate(cursor).await?;
     let upper = clamp_to_region(&cached, end)?;
     let request = kv::DeleteRangeRequest { start_key: cursor.clone(), end_key: upper.clone(), ..Default::default() };

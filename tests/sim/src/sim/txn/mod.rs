@@ -6,6 +6,7 @@
 //!            requests, lock_resolver     RPCs with duplicates; other transactions' locks
 //!  gc, delete_range                      safe point advances and range deletes during the run
 //!  table                                 one owner's range under imports, flashbacks, restores and drops
+//!  queue                                 range deletes among writes, for feeds and restores to a moment
 //!  careless                              future timestamps and long split keys
 //!  scenarios, max_ts                     scripted scenarios for injected bugs
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
@@ -23,6 +24,7 @@ mod gc;
 mod history;
 mod lock_resolver;
 mod max_ts;
+pub(super) mod queue;
 mod requests;
 mod run;
 mod scenarios;

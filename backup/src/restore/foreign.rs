@@ -1,0 +1,36 @@
+//! Finds out whether anything else has written to the range since the last restore. A change feed reads only newer SSTs.
+
+use client::{ChangeFeed, Extras, FeedOptions};
+
+use super::Run;
+use super::placement::Placement;
+use crate::{Mode, Result};
+
+/// One change suffices.
+const SORT_BYTES: usize = 1 << 20;
+
+impl Run<'_> {
+    /// Returns whether a key that the restore places has changed after `ts`, unless the stores cannot tell.
+    pub(super) async fn has_changed_since(&self, placement: &Placement, ts: u64) -> Result<Option<bool>> {
+        let (now, is_raw) = (self.cluster.timestamp().await?, self.scope.mode == Mode::Raw);
+        let safe_point = async || Ok(self.cluster.pd.gc_safe_point().await?);
+        // The stores check only a transactional feed against GC.
+        if ts == 0 || (is_raw && self.cluster.retry("read the safe point", safe_point).await? > ts) {
+            return Ok(None);
+        }
+        for range in placement.targets().flat_map(|target| self.scope.readable_parts(target)) {
+            let extras = Extras { range_deletes: true, imports: true };
+            let options = FeedOptions { range, is_raw, checkpoint: ts, sort_bytes: SORT_BYTES, extras };
+            let (mut feed, deadline) =
+                (ChangeFeed::new(self.cluster, options), executor::now() + self.cluster.timeouts.retry);
+            while feed.resolved() < now {
+                match Box::pin(feed.next()).await {
+                    Ok(changes) if !changes.is_empty() => return Ok(Some(true)),
+                    Ok(_) if executor::now() < deadline => {}
+                    _ => return Ok(None),
+                }
+            }
+        }
+        Ok(Some(false))
+    }
+}

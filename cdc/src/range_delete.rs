@@ -1,0 +1,53 @@
+//! A range delete as a change. Engines, snapshots and log backups store this message, and feeds send it as a row.
+
+use base::keys;
+use bytes::Bytes;
+use prost::Message as _;
+use proto::cdcpb::event::{LogType, Row};
+
+/// Basalt's value of `Row::op_type` for a row whose value is a [`RangeDelete`].
+const OP_TYPE: i32 = 1000;
+
+/// The removal of all versions up to a timestamp in an encoded range. All later writes there have higher timestamps.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct RangeDelete {
+    /// The first key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: Bytes,
+    /// Empty if unbounded.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: Bytes,
+    /// Its place in the order of commits.
+    #[prost(uint64, tag = "3")]
+    pub ts: u64,
+    /// Set if it may have removed commits after this timestamp before the subscription could read them.
+    #[prost(uint64, optional, tag = "4")]
+    pub intact_until: Option<u64>,
+    /// It stands for any number of deletes within the range and up to the timestamp, whose records are gone.
+    #[prost(bool, tag = "5")]
+    pub is_unknown: bool,
+}
+
+impl RangeDelete {
+    /// Returns the record that replaces those of `[start, end)` up to `ts`.
+    pub fn unknown(start: Bytes, end: Bytes, ts: u64) -> RangeDelete {
+        RangeDelete { start, end, ts, intact_until: None, is_unknown: true }
+    }
+
+    /// Returns the part in `[start, end)`, if any.
+    pub fn within(&self, start: &Bytes, end: &Bytes) -> Option<RangeDelete> {
+        let (start, end) = (start.max(&self.start), if keys::ends_before(end, &self.end) { end } else { &self.end });
+        keys::contains(start, end, start).then(|| RangeDelete { start: start.clone(), end: end.clone(), ..*self })
+    }
+
+    /// Returns the row for a subscription that has asked for range deletes.
+    pub fn to_row(&self) -> Row {
+        let value = self.encode_to_vec().into();
+        Row { r#type: LogType::Committed.into(), op_type: OP_TYPE, commit_ts: self.ts, value, ..Row::default() }
+    }
+
+    /// Reverses [`to_row`](Self::to_row). Returns `None` for any other row.
+    pub fn of_row(row: &Row) -> Option<RangeDelete> {
+        if row.op_type == OP_TYPE { RangeDelete::decode(&row.value[..]).ok() } else { None }
+    }
+}

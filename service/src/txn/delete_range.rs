@@ -1,0 +1,86 @@
+//! `KvDeleteRange`. It gets a timestamp above the commits that it removes, and below all later ones in its range.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::RegionId;
+use bytes::Bytes;
+use executor::Class;
+use mvcc::Modify;
+use mvcc::txn::{TimeStamp, command};
+use proto::kvrpcpb::{self as kv, Context};
+use shard::locks::{remove_memory_locks, with_pessimistic_locks};
+use shard::{RegionError, WriteOptions, WriteResponse};
+
+use crate::TikvService;
+use crate::raw::write::allow_on_full_disk;
+use crate::request::Request;
+use crate::state::pd_clock::{PD_TIMEOUT, busy};
+use crate::types::response::Outcome;
+
+impl Request {
+    pub(crate) async fn kv_delete_range(
+        &mut self,
+        message: kv::DeleteRangeRequest,
+    ) -> Outcome<kv::DeleteRangeResponse> {
+        let context = allow_on_full_disk(message.context.clone());
+        self.check_txn_range(&context, &message.start_key, &message.end_key)?;
+        self.check_length(&message.start_key)?;
+        self.check_length(&message.end_key)?;
+        let changes = command::delete_range(&message);
+        let Some(Modify::DeleteRange { start, end, .. }) = changes.first().cloned() else {
+            self.leader_snapshot(&context).await?;
+            return Ok(kv::DeleteRangeResponse::default());
+        };
+        let retry = self.unsafe_retry_policy(&context, self.shard(&context)?.ctx.config.tick);
+        let (options, service) =
+            (WriteOptions { deadline: self.deadline, retry, ..Default::default() }, self.service.clone());
+        let (region, range) = (RegionId(context.region_id), (start, end));
+        let gap = Box::pin(service.prepare_range_delete(region, &range)).await?;
+        // In a separate task, so that a client disconnect cannot open the fence early.
+        let result =
+            executor::spawn_local(Class::Foreground, delete(service.clone(), context, range, changes, options)).await;
+        if let Some(gap) = gap.filter(|_| !result.as_ref().is_err_and(RegionError::is_undetermined)) {
+            Box::pin(gap.close(result.is_ok())).await;
+        }
+        self.tracker.record_write(&result?);
+        Ok(kv::DeleteRangeResponse::default())
+    }
+}
+
+async fn delete(
+    service: Rc<TikvService>,
+    context: Context,
+    range: (Bytes, Bytes),
+    changes: Vec<Modify>,
+    options: WriteOptions,
+) -> Result<WriteResponse, RegionError> {
+    let region = RegionId(context.region_id);
+    let shard = service.host.local(region)?;
+    // Another leader or core would not respect the fence.
+    let term = Some(shard.check_accepts_write(&context)?);
+    let _fence = service.fences.close(range, service.concurrency.max_ts());
+    service.fences.drain(region).await?;
+    let TimeStamp(range_delete_ts) = timestamp(&service).await.inspect_err(|_| service.require_pd(region))?;
+    // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
+    let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
+    let done = shard.write_with(&context, changes, WriteOptions { term, range_delete_ts, ..options }).await?;
+    remove_memory_locks(&shard, region, &replaced);
+    shard.record_range_deletion(region);
+    Ok(done)
+}
+
+/// Returns a timestamp of PD above those that this core has calculated for commits, and below its later ones.
+async fn timestamp(service: &TikvService) -> Result<TimeStamp, RegionError> {
+    let (calculated, deadline) = (service.concurrency.max_ts().0 + 1, executor::now() + PD_TIMEOUT);
+    loop {
+        let left = deadline.since(executor::now());
+        // PD's next timestamp may be that of a commit, as the successor of its start.
+        let fresh = service.concurrency.clock.fetch_last_of(2, &service.host, left).await.map_err(busy)?;
+        if fresh.0 > calculated {
+            service.concurrency.update_max_ts(fresh);
+            return Ok(fresh);
+        }
+        executor::sleep(Duration::from_millis(TimeStamp(calculated).millis() - fresh.millis()).min(left)).await;
+    }
+}
