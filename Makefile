@@ -220,6 +220,7 @@ core-holds: build
 ## One node at size. WHAT=data loads NUMBER (3) GB and updates them for MINUTES (0). WHAT=connections opens NUMBER
 ## (10000). WHAT=disk writes for MINUTES (3) to three disks of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
 ## For feeds and log backups: WHAT=changes, WHAT=idle-feeds on NUMBER (10000) regions, WHAT=catch-up on NUMBER (1) tables.
+## For restores: WHAT=replay of NUMBER (600000) keys, WHAT=old-log of NUMBER (30) days, WHAT=apply of NUMBER (127) MiB.
 ## WHAT=encryption and WHAT=authorization compare go-ycsb's cost with and without them, in NUMBER rounds. They need Go.
 size-bench: build
 	. scripts/env.sh && $(if $(filter encryption authorization,$(WHAT)),directory=$$(scripts/ycsb.sh build) && BASALT_YCSB=$$directory) \

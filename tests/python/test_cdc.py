@@ -3,7 +3,10 @@
 import json
 import queue
 import subprocess
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from itertools import islice
 
 import grpc
 import pytest
@@ -25,14 +28,14 @@ basalt = {gc-poll-interval = "100ms", gc-life-time = "0s"}
 class Feed:
     """One subscription to the keys with a prefix, on its own connection."""
 
-    def __init__(self, cluster, prefix, checkpoint=None, version="8.5.0", **fields):
+    def __init__(self, cluster, prefix, checkpoint=None, version="8.5.0", headers=(), **fields):
         client, self.requests = cluster.client(prefix), queue.Queue()
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0), ("grpc.enable_http_proxy", 0)]
         self.channel = grpc.insecure_channel(client.store.address, options)
         call = self.channel.stream_stream(
             "/cdcpb.ChangeData/EventFeedV2", cdc.ChangeDataRequest.SerializeToString, cdc.ChangeDataEvent.FromString
         )
-        self.responses = call(iter(self.requests.get, None), 120, [("features", "stream-multiplexing")])
+        self.responses = call(iter(self.requests.get, None), 120, [("features", "stream-multiplexing"), *headers])
         defaults = {
             "header": {"cluster_id": cluster.header.cluster_id, "ticdc_version": version},
             "region_id": client.context.region_id,
@@ -41,7 +44,8 @@ class Feed:
             "start_key": encoded(prefix),
             "end_key": encoded(prefix + b"\xff"),
         }
-        self.requests.put(cdc.ChangeDataRequest(**{**defaults, **fields}))
+        self.fields = {**defaults, **fields}
+        self.requests.put(cdc.ChangeDataRequest(**self.fields))
 
     def read(self, ts=2**63):
         """Returns the rows until `ts` is resolved, or the name of the error that comes first."""
@@ -176,3 +180,45 @@ def test_watch_has_the_raw_writes_after_its_first_line(start):
                 assert [next(changes), next(changes)] == [("k", "after"), ("k", None)]
             finally:
                 process.kill()
+
+
+def test_a_backlog_does_not_hold_up_another_feed(start):
+    config = 'cdc = {incremental-scan-concurrency = 1, incremental-scan-speed-limit = "1MiB"}'
+    with start("cdc-backlog", config=config) as cluster:
+        since, store = cluster.timestamps(1), cluster.stores[0]
+        for number in range(200):
+            write(cluster, put(b"old%03d" % number, bytes(200_000)))
+        with ThreadPoolExecutor() as pool, closing(Feed(cluster, b"old", since)) as backlog:
+            pool.submit(backlog.read, since)
+            wait_for("its scan", lambda: store.metric("basalt_cdc_rows_total"))
+            with closing(Feed(cluster, b"new")) as feed:
+                assert feed.read(1) == [(Event.INITIALIZED, b"", b"")]
+            assert store.metric("basalt_cdc_rows_total") < 200
+
+
+def test_watch_resolves_more_abandoned_locks_than_the_quota_holds(cluster, key):
+    start = cluster.timestamps(1)
+    for batch in range(10):
+        puts = [put(key + b"%d-%4000d" % (batch, number)) for number in range(250)]
+        assert not cluster.client(key).ask(prewrite(start, *puts, primary=key, lock_ttl=1)).errors
+    assert watch(Ctl(cluster.pd_address, "--txn"), start, cluster.timestamps(1), key.decode(), key.decode() + "~") == []
+
+
+def test_the_interval_changes_at_run_time(start):
+    with start("cdc-online", config='cdc.min-ts-interval = "10ms"') as cluster:
+        changes = {"cdc.min-ts-interval": "1s", "log-backup.max-flush-interval": "5s"}
+        urllib.request.urlopen(f"{cluster.stores[0].status}/config", json.dumps(changes).encode(), timeout=30).close()
+        with closing(Feed(cluster, b"k")) as feed:
+            times = list(islice(filter(None, (response.resolved_ts.ts >> 18 for response in feed.responses)), 5))
+        assert times[-1] - times[0] > 2000
+
+
+def test_a_stream_of_many_tables_skips_rounds(cluster, key):
+    with closing(Feed(cluster, key)) as feed:
+        for table in range(1, 500):
+            feed.requests.put(cdc.ChangeDataRequest(**feed.fields, request_id=table))
+        rounds = (each.resolved_ts.ts >> 18 for each in feed.responses if each.resolved_ts.request_id == 499)
+        # The stream counts its tables every 2 s.
+        counted = next(rounds) + 3000
+        times = list(islice((ms for ms in rounds if ms > counted), 6))
+        assert times[-1] - times[0] > 3000

@@ -6,12 +6,14 @@ import urllib.request
 
 from client.answers import records
 from client.backups import read
+from client.calls import mvcc
 from client.codec import encoded
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.process import stopped
 from client.protos import ImportStub, pdpb, sst
 from client.replicas import followers, settle
+from client.s3 import Bucket
 
 CLEARED_POINT = "basalt_shard_gc_cleared_point"
 CONFIG = """
@@ -84,3 +86,34 @@ def test_a_replica_that_may_lag_does_not_resume_gc(start, folder, tmp_path):
             set_ratio(follower, 1.1)
             wait_for("a refused sweep", lambda: "failed to collect garbage" in (folder / "gc-resume/log").read_text())
             assert follower.metric("basalt_shard_gc_deleted_total") == 0
+
+
+def test_a_node_that_joins_during_a_stop_runs_no_gc(start):
+    with start("gc-join", config=CONFIG, keeps_data=True) as cluster:
+        set_ratio(cluster.stores[0], -1)
+    with start("gc-join", nodes=2, config=CONFIG) as cluster:
+        raise_safe_point(cluster, 50)
+        assert [store.metric("basalt_gc_stopped") for store in cluster.stores] == [1, 1]
+        set_ratio(cluster.stores[0], 1.1)
+        wait_for("GC to resume", lambda: not any(store.metric("basalt_gc_stopped") for store in cluster.stores))
+
+
+def test_a_large_part_is_read_once_for_callers_with_the_same_credentials(cluster, own_region, key):
+    pairs = [(encoded(key + b"%d" % number) + (2**64 - 11).to_bytes(8, "big"), bytes(400_000)) for number in range(4)]
+    part = b"".join(len(field).to_bytes(4, "little") + field for pair in pairs for field in pair)
+    meta = {"name": "part", "length": len(part), "range_length": len(part), "cf": "default", "restore_ts": 100}
+    with Bucket() as bucket:
+        bucket.files["part"], stub = part, ImportStub(own_region.store.channel)
+
+        def send(first, access_key="one"):
+            s3 = {"endpoint": f"http://127.0.0.1:{bucket.server_port}", "bucket": "b", "force_path_style": True}
+            s3 |= {"access_key": access_key, "secret_access_key": "s"}
+            selection = {**meta, "start_key": first, "end_key": first + b"\0"}
+            return stub.Apply.future(
+                own_region.filled(sst.ApplyRequest(meta=selection, storage_backend={"s3": s3})), 60
+            )
+
+        assert not any(call.result().error.message for call in [send(first) for first, _ in pairs])
+        assert bucket.requests == {"GET": 1}
+        assert "PermissionDenied" in send(pairs[0][0], "other").result().error.message
+    assert [len(own_region.ask(mvcc(key + b"%d" % number)).info.values) for number in range(4)] == [1] * 4

@@ -1,6 +1,7 @@
 """`basalt backup log`, and restores to a moment."""
 
 import json
+import shutil
 import signal
 import subprocess
 import urllib.request
@@ -21,7 +22,7 @@ from client.backups import (
     within,
     write,
 )
-from client.calls import prewrite, put
+from client.calls import mvcc, prewrite, put
 from client.cluster import Cluster
 from client.ctl import Ctl
 from client.patience import wait_for
@@ -152,23 +153,27 @@ def test_a_wrong_time_or_a_damaged_file_is_refused_before_any_write(source, clus
     for to in backup_ts - 1, source.timestamps(1), "2000-01-01T00:00:00Z":
         assert "cannot be restored" in fails(cluster, *restore(tmp_path, to))
     assert "the log starts at" in fails(cluster, *restore(tmp_path, "latest", "early"))
-    files = list((tmp_path / "log/v1").rglob("*.*"))
-    assert sorted(file.suffix for file in files) == [".index", ".log", ".log", ".meta", ".meta"]
+    files = [*tmp_path.glob("log/v1/**/*.log"), *tmp_path.glob("log/v1/**/*.meta")]
+    assert sorted(file.suffix for file in files) == [".log", ".log", ".meta", ".meta"]
     for file in files:
         contents = file.read_bytes()
         file.write_bytes(bytes([contents[0] ^ 8]) + contents[1:])
         assert "is altered" in fails(cluster, *restore(tmp_path, "latest"))
         file.unlink()
-        expected = "holds no log" if file.suffix == ".index" else "is missing"
-        assert expected in fails(cluster, *restore(tmp_path, "latest"))
+        assert "is missing" in fails(cluster, *restore(tmp_path, "latest"))
         file.write_bytes(contents)
     assert read(cluster, key) == {}
+    # The last checkpoint file replaces the index.
+    next(tmp_path.rglob("*.index")).write_text("altered")
     succeeds(cluster, *restore(tmp_path, "latest"))
     assert read(cluster, key) == {key: b"2"}
+    shutil.rmtree(tmp_path / "log/v1/checkpoints")
+    assert "is altered" in fails(cluster, *restore(tmp_path, "latest"))
+    next(tmp_path.rglob("*.index")).unlink()
+    assert "holds no log" in fails(cluster, *restore(tmp_path, "latest"))
 
 
-@pytest.mark.parametrize("request_type", [kv.DeleteRangeRequest, kv.UnsafeDestroyRangeRequest])
-def test_a_range_deletion_stays_a_gap_after_a_crash(cluster, key, tmp_path, request_type):
+def test_a_destruction_stays_a_gap_after_a_crash(cluster, key, tmp_path):
     with ExitStack() as stack:
         pd = start_pd(stack, tmp_path).ready()
 
@@ -181,10 +186,11 @@ def test_a_range_deletion_stays_a_gap_after_a_crash(cluster, key, tmp_path, requ
         start_log(source, tmp_path, *within(key))
         back_up(source, tmp_path, key)
         write(source, {key + b"a": b"1"})
-        before = logged_moment(source)
+        before = source.timestamps(1)
         write(source, {key + b"z": b"2"})
         for prefix in b"unlogged", key:
-            assert not ask(source, key, request_type(start_key=prefix + b"a", end_key=prefix + b"b")).error
+            request = kv.UnsafeDestroyRangeRequest(start_key=prefix + b"a", end_key=prefix + b"b")
+            assert not ask(source, key, request).error
         node.kill()
         node, source = boot()
         logged_moment(source)
@@ -195,16 +201,21 @@ def test_a_range_deletion_stays_a_gap_after_a_crash(cluster, key, tmp_path, requ
     assert read(cluster, key) == {key + b"a": b"1", key + b"z": b"2"}
 
 
-def test_incremental_backups_hide_no_gap(source, cluster, key, tmp_path):
+@pytest.mark.parametrize("request_type", [kv.DeleteRangeRequest, kv.UnsafeDestroyRangeRequest])
+def test_incremental_backups_hide_no_range_deletion(source, cluster, key, tmp_path, request_type):
     with logging(source, tmp_path):
         write(source, {key + b"a": b"1"})
         since = back_up(source, tmp_path, key)
-        ask(source, key, kv.DeleteRangeRequest(start_key=key + b"a", end_key=key + b"b"))
+        ask(source, key, request_type(start_key=key + b"a", end_key=key + b"b"))
         for name in "first", "second":
             since = succeeds(source, "backup", "-s", tmp_path / name, "--since-ts", since, *within(key))["backup_ts"]
     for name in "txn", "first":
         succeeds(cluster, "restore", "-s", tmp_path / name)
-    assert "use a full backup" in fails(cluster, *restore(tmp_path, "latest", "second"))
+    if request_type is kv.UnsafeDestroyRangeRequest:
+        assert "use a full backup" in fails(cluster, *restore(tmp_path, "latest", "second"))
+    else:
+        succeeds(cluster, *restore(tmp_path, "latest", "second"))
+        assert read(cluster, key) == {}
 
 
 def test_a_log_can_have_another_key_than_its_backup(source, cluster, key, tmp_path):
@@ -248,9 +259,14 @@ def test_truncation_keeps_what_later_backups_need(source, cluster, key, tmp_path
         write(source, {key + b"b": b"2"})
     truncate = ("backup", "log", "truncate", "-s", tmp_path / "log", "--until")
     assert "after the end of the log" in fails(None, *truncate, source.timestamps(1))
-    assert [succeeds(None, *truncate, ts)["files"] for ts in (until, until, 1)] == [2, 0, 0]
+    assert succeeds(None, *truncate, until, "--keep", tmp_path / "early")["files"] == 0
+    assert succeeds(None, *truncate[:-1], "--keep", tmp_path / "txn")["files"] == 2
+    assert [succeeds(None, *truncate, ts)["files"] for ts in (until, 1)] == [0, 0]
     assert succeeds(None, "backup", "log", "status", "-s", tmp_path / "log")["since_ts"] == until
     assert "the log starts at" in fails(cluster, *restore(tmp_path, "latest", "early"))
+    # A copy from during the truncation may lack its record.
+    next(tmp_path.rglob("*.truncated")).write_text("")
+    assert "is missing" in fails(cluster, *restore(tmp_path, "latest", "early"))
     succeeds(cluster, *restore(tmp_path, "latest"))
     assert read(cluster, key) == {key + b"a": b"1", key + b"b": b"2"}
 
@@ -262,12 +278,13 @@ def test_an_interrupted_replay_continues_but_never_goes_back(source, cluster, ke
         backup_ts = back_up(source, tmp_path, key)
         write(source, {key: None, **pairs})
     with running(cluster, *restore(tmp_path, "latest"), "--rate-limit", "1MiB") as process:
-        wait_for("a replayed key", lambda: read(cluster, key + b"0"))
+        wait_for("a replayed key", lambda: read(cluster, key + b"0005"))
         process.send_signal(signal.SIGINT)
         assert "interrupted" in failure_of(process)
     assert "finish it" in fails(cluster, *restore(tmp_path, backup_ts), "--allow-non-empty")
-    succeeds(cluster, *restore(tmp_path, "latest"))
+    assert succeeds(cluster, *restore(tmp_path, "latest"))["replayed_keys"] == 61
     assert read(cluster, key) == pairs
+    assert len(ask(cluster, key, mvcc(key + b"0000")).info.writes) == 1
 
 
 def test_a_region_has_a_checkpoint_only_at_its_version_and_while_the_task_runs(source, key, tmp_path):

@@ -17,11 +17,22 @@ from client.backups import (
     within,
     write,
 )
-from client.calls import flashback, prepare_flashback, prewrite, put
+from client.calls import flashback, pessimistic_lock, prepare_flashback, prewrite, put, scan_lock
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import kv
-from test_log_backup import AT_MOMENT, BEFORE, CHANGES, V2, back_up, change, in_keyspace, logged_moment, logging, restore
+from test_log_backup import (
+    AT_MOMENT,
+    BEFORE,
+    CHANGES,
+    V2,
+    back_up,
+    change,
+    in_keyspace,
+    logged_moment,
+    logging,
+    restore,
+)
 
 
 @pytest.fixture(scope="module")
@@ -85,8 +96,48 @@ def test_an_interrupted_deletion_continues_only_with_the_flag(cluster, key, tmp_
         assert "interrupted" in failure_of(process)
     assert "is not empty" in fails(cluster, *command)
     assert not ask(cluster, key, prewrite(cluster.timestamps(1), put(key + b"locked"), lock_ttl=10**8)).errors
+    now = cluster.timestamps(1)
+    assert not ask(cluster, key, pessimistic_lock(now, now, key + b"wanted")).errors
     succeeds(cluster, *command, "--replace")
     assert read(cluster, key) == {key: b"old"}
+    assert not ask(cluster, key, scan_lock(now, key, key + b"z")).locks
+
+
+def test_a_wrong_keyspace_id_empties_nothing(v2, tmp_path):
+    change(v2, 1, BEFORE)
+    succeeds(v2, "backup", "--mode=txn", "-s", tmp_path)
+    Ctl(v2.pd_address)("keyspace", "create", "newer")
+    for flags in ["--keyspace=shop", "--source-keyspace-id=9"], ["--keep-keyspace-ids"]:
+        assert "would only empty" in fails(v2, "restore", "-s", tmp_path, "--replace", *flags)
+
+
+@pytest.mark.parametrize("kind", [None, kv.DeleteRangeRequest, kv.UnsafeDestroyRangeRequest])
+def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, tmp_path, kind):
+    def meddle(name):
+        if not kind:
+            return write(cluster, {name + b"stray": b"1"})
+        # Stores record destructions by the second.
+        time.sleep(1)
+        ask(cluster, key, kind(start_key=name, end_key=name + b"\0"))
+
+    pairs = random_pairs(key, 20, 1 << 20)
+    write(cluster, {key: b"old"})
+    with logging(cluster, tmp_path):
+        since = back_up(cluster, tmp_path, key)
+        succeeds(cluster, "backup", "-s", tmp_path / "part", "--since-ts", since, *within(key))
+        write(cluster, pairs)
+    assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"), "--allow-non-empty")
+    succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
+    meddle(key + b"a")
+    assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"))
+    with running(cluster, *restore(tmp_path, "latest"), "--replace", "--rate-limit=512KiB") as process:
+        wait_for("a replayed key", lambda: read(cluster, key + b"0"))
+        process.send_signal(signal.SIGINT)
+        assert "interrupted" in failure_of(process)
+    meddle(key)
+    assert "--replace" in fails(cluster, *restore(tmp_path, "latest"))
+    succeeds(cluster, *restore(tmp_path, "latest"), "--replace")
+    assert read(cluster, key) == {key: b"old", **pairs}
 
 
 def test_a_flashback_below_the_checkpoint_is_logged(cluster, key, tmp_path):

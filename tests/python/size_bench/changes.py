@@ -135,7 +135,9 @@ def write_and_watch(bed, prefixes, rows):
     time.sleep(10)
     pid, total = bed.store.pid, sum(path.stat().st_size for path in bed.data.rglob("*.sst"))
     read, memory = proc_value(pid, "io", "rchar"), proc_value(pid, "status", "VmRSS")
+    seconds = cpu_seconds(pid)
     output = subprocess.check_output(watch_command(bed, "--from", first, "--until", bed.cluster.timestamps(1)))
     assert output.count(b'"commit_ts"') == len(prefixes) * len(rows)
     read, memory = proc_value(pid, "io", "rchar") - read, proc_value(pid, "status", "VmHWM") - memory
-    return f"read {read / total:.1%} of {total >> 20} MiB of SSTs; the node's memory rose by {memory >> 10} MiB"
+    seconds = cpu_seconds(pid) - seconds
+    return f"read {read / total:.1%} of {total >> 20} MiB in {seconds:.1f} CPU s; memory rose by {memory >> 10} MiB"
