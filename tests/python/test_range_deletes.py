@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 from client.backups import ask, fails, raw_read, raw_write, read, succeeds, write
-from client.calls import commit, prewrite, put
+from client.calls import batch_rollback, commit, prewrite, put
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import kv, pdpb
 from client.replicas import CONFIG, settle
 from test_cdc import LONG, Event, Feed
-from test_log_backup import V2, back_up, change, in_keyspace, logged_moment, logging, restore, status
+from test_log_backup import V2, back_up, change, in_keyspace, logged_moment, logging, restore, start_log, status
 
 BEFORE = {b"a": b"1", b"b": LONG, b"c": LONG, b"d": b"1", b"e": b"1"}
 AFTER = {b"a": b"1", b"c": b"2", b"e": b"1"}
@@ -152,6 +152,29 @@ def test_a_moment_inside_a_commit_that_lost_a_lock_is_refused(cluster, key, tmp_
     for to, value in (first["to_ts"], b"0"), (second["from_ts"], b"v"):
         succeeds(cluster, *restore(tmp_path, to), "--replace")
         assert read(cluster, key) == {key: value}
+
+
+def test_a_second_scan_does_not_hide_the_history_that_the_first_has_missed(start, tmp_path):
+    def restart(keeps_data=True):
+        return start("trim-twice", keeps_data=keeps_data)
+
+    with restart() as cluster:
+        start_log(cluster, tmp_path)
+        back_up(cluster, tmp_path, b"k")
+        logged_moment(cluster)
+        (tmp_path / "log/log.lock").rename(tmp_path / "lock")
+        write(cluster, {b"k1": b"never logged"})
+        # The lock keeps the checkpoint between that write and the delete.
+        moment = cluster.timestamps(1)
+        assert not ask(cluster, b"z", prewrite(moment, put(b"z"), lock_ttl=10**7)).errors
+        delete_range(cluster, b"k1", b"k2")
+    (tmp_path / "lock").rename(tmp_path / "log/log.lock")
+    with restart() as cluster:
+        wait_for("the checkpoint", lambda: status(cluster)["checkpoint_ts"] >= moment)
+    with restart(keeps_data=False) as cluster:
+        ask(cluster, b"z", batch_rollback(moment, b"z"))
+        succeeds(cluster, "backup", "log", "stop")
+        assert "before the log had stored" in fails(cluster, *restore(tmp_path, moment))
 
 
 def test_a_later_watch_finds_a_delete_after_a_split_a_snapshot_a_migration_and_a_restart(start):

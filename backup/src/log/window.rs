@@ -101,19 +101,12 @@ impl<'a> Window<'a> {
     pub(super) fn before_deletes(&self, ranges: &[KeyRange], deletes: &Deletes) -> Vec<Obstacle> {
         let mut obstacles = Vec::new();
         for (&ts, copies) in deletes.range(self.first + 1..) {
-            let mut intact = Checkpoints::default();
-            copies.iter().for_each(|copy| intact.raise(&copy.start, &copy.end, copy.intact_until.unwrap_or(ts)));
-            for (start, end, intact_until) in intact.iter() {
+            for (keys, intact_until) in reconcile(copies) {
                 let (after, cause) = match ts <= self.finished {
                     true => (0, Cause::DeleteDuringBackup(Moment(ts))),
-                    false => (intact_until, Cause::EarlyDelete(Moment(ts))),
+                    false => (intact_until.unwrap_or(ts), Cause::EarlyDelete(Moment(ts))),
                 };
-                obstacles.extend(within(
-                    KeyRange { start, end }.user_keys().filter(|_| after < ts),
-                    ranges,
-                    (after, ts),
-                    cause,
-                ));
+                obstacles.extend(within(keys.user_keys().filter(|_| after < ts), ranges, (after, ts), cause));
             }
         }
         obstacles
@@ -175,4 +168,32 @@ impl<'a> Window<'a> {
 fn within(keys: Option<KeyRange>, ranges: &[KeyRange], (after, until): (u64, u64), cause: Cause) -> Vec<Obstacle> {
     let parts = ranges.iter().filter_map(|range| range.intersect(keys.as_ref()?));
     parts.map(|range| Obstacle { range, after, until, cause }).collect()
+}
+
+/// Returns the encoded parts of a range delete, each with the timestamp after which its history is missing.
+///
+/// One subscription that has seen everything suffices. Otherwise the earliest checkpoint counts, since a later one may have
+/// been reached without the removed changes.
+fn reconcile(copies: &[RangeDelete]) -> Vec<(KeyRange, Option<u64>)> {
+    const WHOLE: u64 = u64::MAX;
+    let (mut ranks, reverse) = (Checkpoints::default(), |ts| WHOLE - 1 - ts);
+    copies.iter().for_each(|copy| ranks.raise(&copy.start, &copy.end, copy.intact_until.map_or(WHOLE, reverse)));
+    ranks.iter().map(|(start, end, rank)| (KeyRange { start, end }, (rank != WHOLE).then(|| reverse(rank)))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_copy_of_a_delete_makes_up_for_a_scan_that_came_too_late() {
+        let copy = |(end, intact_until): (&'static str, _)| RangeDelete {
+            end: end.into(),
+            ts: 30,
+            intact_until,
+            ..Default::default()
+        };
+        let parts = reconcile(&[("z", Some(10)), ("m", None), ("z", Some(20))].map(copy));
+        assert_eq!(parts, [(KeyRange::new(b"", b"m"), None), (KeyRange::new(b"m", b"z"), Some(10))]);
+    }
 }

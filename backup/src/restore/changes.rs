@@ -72,7 +72,7 @@ impl Sink for Collector {
             rows.retain_mut(|row| {
                 is_raw_key(is_api_v2, &row.key) == is_raw
                     && placement.place_key(&mut row.key).map_err(|error| result = Err(error)) == Ok(true)
-                    && row.key >= first_key
+                    && (first_key.is_empty() || row.key >= first_key)
             });
             result.map(|()| SortedRun::of(&rows))
         }

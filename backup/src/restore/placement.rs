@@ -225,7 +225,7 @@ impl Placement {
         let contains = |range: &KeyRange| base::keys::contains(&range.start, &range.end, key);
         let before = self.parts[..self.parts.partition_point(|part| part.source.start <= *key)].last();
         match before.filter(|part| contains(&part.source)) {
-            Some(part) if part.old_prefix == part.new_prefix => Ok(true),
+            Some(part) if part.old_prefix.is_empty() => Ok(true),
             Some(part) => {
                 let moved = key.strip_prefix(&part.old_prefix[..]).map(|rest| [&part.new_prefix[..], rest].concat());
                 Ok(moved.map(|moved| *key = moved.into()).is_some())

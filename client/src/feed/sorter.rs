@@ -26,8 +26,8 @@ pub struct Change {
 pub struct DeletedRange {
     /// The key after the range; empty if unbounded.
     pub end: Bytes,
-    /// Set if the feed may lack changes of these keys between this timestamp and the delete, which has removed them.
-    pub intact_until: Option<u64>,
+    /// Whether it may have removed changes before the feed, or the one that this resumes, had read them.
+    pub is_incomplete: bool,
 }
 
 impl Change {

@@ -107,7 +107,7 @@ impl Subscription {
         } else if ts <= self.resolved {
             return Err(format!("the delete of {keys} at {ts} follows its resolved timestamp"));
         }
-        let range = Some(Box::new(DeletedRange { end: keys.end, intact_until: delete.intact_until }));
+        let range = Some(Box::new(DeletedRange { end: keys.end, is_incomplete: delete.intact_until.is_some() }));
         Ok(Some(Change { commit_ts: ts, key: keys.start, range, ..Change::default() }))
     }
 }

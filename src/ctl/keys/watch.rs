@@ -105,14 +105,12 @@ impl Watch<'_> {
     fn describe_range(&self, change: &Change, range: &DeletedRange) -> Value {
         let (scope, console) = (&self.session.scope, &self.keys.console);
         let end = if range.end == scope.full_end(b"") { &[] } else { scope.user_key(&range.end) };
-        let mut delete = json!({
+        let delete = json!({
             "commit_ts": change.commit_ts.to_string(),
             "start_key": console.key(scope.user_key(&change.key)),
             "end_key": console.key(end),
+            "incomplete": range.is_incomplete,
         });
-        if let Some(ts) = range.intact_until {
-            delete["incomplete_after_ts"] = ts.to_string().into();
-        }
         json!({ "resolved_ts": (change.commit_ts - 1).to_string(), "delete_range": delete })
     }
 

@@ -63,11 +63,14 @@ def replay(_, root, keys=600_000):
     size = sum(file.stat().st_size for file in (root / "log").rglob("*.log")) / 2**20
     with v2_node(root / "whole") as bed:
         command, peak, node = restore(bed, root)
+        entries = bed.metric("shard_applied_total")
     print(f"{size:.0f} MiB of log: {size / command:.0f} MiB per CPU second, {peak} MiB at most; the node {node:.1f} s")
     with v2_node(root / "killed") as bed:
         middle = key(BATCH // 2, 0)
         restore(bed, root, lambda: not ask(bed.cluster, middle, kv.RawGetRequest(key=middle)).not_found)
+        before = bed.metric("shard_applied_total")
         again, _, node_again = restore(bed, root)
+        print(f"after a kill: {(bed.metric('shard_applied_total') - before) / entries:.0%} of the Raft entries")
     share = (again + node_again) / (command + node)
     print(f"after a kill: {share:.0%} of the CPU time; command {again / command:.0%}, node {node_again / node:.0%}")
 

@@ -115,8 +115,7 @@ impl ChangeFeeds {
                 if change.commit_ts <= *ts {
                     copy.retain(is_kept);
                     copy.extend(change.value.clone().map(|value| (change.key.clone(), value)));
-                } else if change.range.as_ref().and_then(|deleted| deleted.intact_until).is_some_and(|last| last < *ts)
-                {
+                } else if change.range.as_ref().is_some_and(|deleted| deleted.is_incomplete) {
                     copy.retain(is_kept);
                     expected.retain(is_kept);
                 }

@@ -106,9 +106,9 @@ async fn read(position: u64, commits: &mut Commits) -> Result<u64, Error> {
     for delete in deletes {
         let Some(KeyRange { start, end }) = KeyRange::new(&delete.start, &delete.end).user_keys() else { continue };
         let known = &mut commits.entry((delete.ts, start)).or_default().range;
-        let known = known.get_or_insert_with(|| Box::new(DeletedRange { end: end.clone(), intact_until: None }));
+        let known = known.get_or_insert_with(|| Box::new(DeletedRange { end: end.clone(), is_incomplete: false }));
         known.end = end.max(known.end.clone());
-        known.intact_until = known.intact_until.into_iter().chain(delete.intact_until).min();
+        known.is_incomplete |= delete.intact_until.is_some();
     }
     Ok(log.index.checkpoint)
 }
