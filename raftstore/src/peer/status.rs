@@ -167,13 +167,18 @@ impl Peer {
     /// Returns whether this peer is the leader, no transfer is in progress, and `to` is an active voter that keeps up.
     /// A transfer to any other peer would block writes until it times out.
     pub fn can_transfer_to(&self, to: PeerId) -> bool {
+        self.can_transfer_if_active(to) && self.node.raft.prs().get(to.0).is_some_and(|progress| progress.recent_active)
+    }
+
+    /// Like [`can_transfer_to`](Self::can_transfer_to), for a caller that knows `to` to be active. Each quorum check makes
+    /// Raft forget that until the peer's next response.
+    pub fn can_transfer_if_active(&self, to: PeerId) -> bool {
         let tracker = self.node.raft.prs();
         // A peer that was reported unreachable stays in `Probe` until the next append. A merge source appends nothing
         // after PrepareMerge, so a peer that has the whole log also qualifies.
         let last = self.last_index();
-        let keeps_up = |progress: &raft::Progress| {
-            progress.recent_active && (progress.state == ProgressState::Replicate || progress.matched == last)
-        };
+        let keeps_up =
+            |progress: &raft::Progress| progress.state == ProgressState::Replicate || progress.matched == last;
         self.is_leader()
             && to != self.id()
             && self.node.raft.lead_transferee.is_none()

@@ -10,7 +10,7 @@ use mvcc::Modify;
 use mvcc::txn::{TimeStamp, command};
 use proto::kvrpcpb::{self as kv, Context};
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
-use shard::{RegionError, WriteOptions, WriteResponse};
+use shard::{InjectedBug, RegionError, WriteOptions, WriteResponse};
 
 use crate::TikvService;
 use crate::raw::write::allow_on_full_disk;
@@ -59,7 +59,8 @@ async fn delete(
     let shard = service.host.local(region)?;
     // Another leader or core would not respect the fence.
     let term = Some(shard.check_accepts_write(&context)?);
-    let _fence = service.fences.close(range, service.concurrency.max_ts());
+    let is_fenced = !shard.ctx.config.is_injected(InjectedBug::RangeDeleteWithoutFence);
+    let _fence = is_fenced.then(|| service.fences.close(range, service.concurrency.max_ts()));
     service.fences.drain(region).await?;
     let TimeStamp(range_delete_ts) = timestamp(&service).await.inspect_err(|_| service.require_pd(region))?;
     // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.

@@ -157,7 +157,12 @@ impl PeerState {
 
     /// Returns whether this leader can transfer its leadership to `to` now.
     pub(crate) fn can_transfer_to(&self, ctx: &ShardContext, to: PeerId) -> bool {
-        self.raft.can_transfer_to(to) && self.allows_transfer(ctx, self.meta.peer.id, to.0)
+        // Retries at a multiple of the election timeout could otherwise all follow a quorum check.
+        let has_just_responded = self.replication.contacts.seen_within(to.0, executor::now(), 2 * ctx.config.tick)
+            && !ctx.config.is_injected(InjectedBug::QuorumCheckDropsTransfer);
+        let can_take_over =
+            if has_just_responded { self.raft.can_transfer_if_active(to) } else { self.raft.can_transfer_to(to) };
+        can_take_over && self.allows_transfer(ctx, self.meta.peer.id, to.0)
     }
 
     /// Returns the healthiest follower that can take over from this leader, and of those the one with the longest log.

@@ -243,6 +243,10 @@ pub enum InjectedBug {
     LogOmitsGaps,
     /// An incremental scan leaves the range deletes out.
     ScanOmitsRangeDeletes,
+    /// `KvDeleteRange` keeps no commits out of its range.
+    RangeDeleteWithoutFence,
+    /// A leader transfer is dropped if no response has followed the last quorum check.
+    QuorumCheckDropsTransfer,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

@@ -131,6 +131,7 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         | InjectedBug::LogIgnoresFailedScan
         | InjectedBug::LogFileNamesCollide => &[Transactions, Tables, Operators, LogBackup],
         InjectedBug::ScanOmitsRangeDeletes => &[Tables, Operators, Outages, ChangeFeeds],
+        InjectedBug::RangeDeleteWithoutFence => &[Tables, ChangeFeeds],
         InjectedBug::LogOmitsGaps => &[Tables, Imports, Backups, LogBackup],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::VerdictIgnored => &[Raw, Operators, OddReplica],

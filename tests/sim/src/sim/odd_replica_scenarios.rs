@@ -26,6 +26,14 @@ impl Cluster {
         self.assert_hibernates();
     }
 
+    /// Delays the finding by some `ticks`. Returns whether the odd leader's first transfer succeeds.
+    pub fn deposes_odd_leader_at_once(mut self, ticks: u32) -> bool {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.hibernates = false);
+        self.start_with_odd_leader_after(PAUSE / 2 + self.nodes[ODD].config.shard.tick * ticks);
+        self.run_for(PAUSE / 5);
+        self.leader_node(&canary()).is_some_and(|node| node != ODD)
+    }
+
     /// The odd replica misses a split, and all nodes restart. The snapshot that it needs must wait for the administrator.
     pub fn leave_odd_replica_behind(mut self) {
         let (client, versions) = self.start_with_odd_leader();
@@ -111,6 +119,11 @@ impl Cluster {
 
     /// Starts one region with a voter on each node, and has its leader found to differ. The seed picks the damage.
     fn start_with_odd_leader(&mut self) -> (Rc<Client>, [Version; 2]) {
+        self.start_with_odd_leader_after(PAUSE / 2)
+    }
+
+    /// The replica has led for `time` when it is found.
+    fn start_with_odd_leader_after(&mut self, time: Duration) -> (Rc<Client>, [Version; 2]) {
         self.replicas = self.nodes.len() as u64;
         for shard in self.nodes.iter_mut().map(|node| &mut node.config.shard) {
             (shard.merges, shard.halts_on_missed_wakeup, shard.log_retention_bytes) = (true, true, 0);
@@ -120,7 +133,7 @@ impl Cluster {
         let (client, versions) = (self.start_scenario(), Damage::ALL[self.seed as usize % 3].versions());
         self.run_for(PAUSE / 5);
         self.ensure_leader_on(&canary(), ODD);
-        self.run_for(PAUSE / 2);
+        self.run_for(time);
         self.plant_canary(&versions, self.serving_store_of(ODD));
         self.compare_canary();
         (client, versions)

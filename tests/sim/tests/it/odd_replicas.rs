@@ -25,6 +25,14 @@ fn an_odd_leader_steps_down() {
 }
 
 #[test]
+fn a_transfer_succeeds_on_the_tick_of_a_quorum_check() {
+    let on_every_tick = |injected_bug| {
+        (0..12).all(|ticks| Cluster::new(0, Plan { injected_bug, ..plan(3) }).deposes_odd_leader_at_once(ticks))
+    };
+    assert_eq!([None, Some(InjectedBug::QuorumCheckDropsTransfer)].map(on_every_tick), [true, false]);
+}
+
+#[test]
 fn no_snapshot_overwrites_a_lagging_odd_replica() {
     needs_verdict(3, Cluster::leave_odd_replica_behind, "the versions must be");
 }

@@ -258,7 +258,8 @@ fn replicas_with_a_corrupt_log_are_replaced() {
 const ATTEMPTS: usize = 24;
 
 /// Random plans need more seeds for these bugs. Scripted tests detect them, in other modules and in the crate `shard`.
-const SCRIPTED_ELSEWHERE: [InjectedBug; 6] = [
+const SCRIPTED_ELSEWHERE: [InjectedBug; 7] = [
+    InjectedBug::QuorumCheckDropsTransfer,
     InjectedBug::SealNotOvertaken,
     InjectedBug::PeerCreatedTwice,
     InjectedBug::GcOutlivesSnapshot,
@@ -270,7 +271,9 @@ const SCRIPTED_ELSEWHERE: [InjectedBug; 6] = [
 /// A few seeds must detect each injected bug. `sim --inject-all --count 20` prints the detection rates.
 #[test]
 fn injected_bugs_are_detected() {
-    let mut missed = Vec::new();
+    let (mut missed, report) = (Vec::new(), std::panic::take_hook());
+    // The expected panics would bury the failure.
+    std::panic::set_hook(Box::new(|_| {}));
     for bug in InjectedBug::iter().filter(|bug| !SCRIPTED_ELSEWHERE.contains(bug)) {
         let detects = injected_bugs::detector(bug, None);
         match (1..).take(ATTEMPTS).find(|seed| detects(*seed)) {
@@ -278,6 +281,7 @@ fn injected_bugs_are_detected() {
             None => missed.push(bug),
         }
     }
+    std::panic::set_hook(report);
     assert_eq!(missed, [], "no seed of {ATTEMPTS} detects these bugs");
 }
 

@@ -95,7 +95,7 @@ impl Table {
             false => self.commit(keys.iter().map(|key| (key.clone(), None)).collect()).await,
         }
         let (hold, now) = (self.holds().hold(), self.timestamp().await);
-        self.has_restored.set(true);
+        self.has_gap.set(true);
         let has_rows = keys.iter().any(|key| self.rows.borrow().at(key, now).iter().any(Option::is_some));
         let is_interrupted = self.history.plan.has(Feature::Cancellation) && self.client.one_in(2);
         if is_interrupted {
@@ -145,7 +145,7 @@ impl Table {
             return;
         }
         let _hold = self.holds().hold();
-        let has_gap = self.has_restored.replace(true) || self.history.plan.has(Feature::Imports);
+        let has_gap = self.has_gap.replace(true);
         let excuses = log_backup::Excuses { has_gap, may_lose_history: false };
         if !self.retry("restore a moment", async || log_backup::restore(&location, to, excuses).await).await {
             return;

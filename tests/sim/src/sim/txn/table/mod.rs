@@ -57,8 +57,8 @@ pub(super) struct Table {
     /// Timestamps between operations, at which the table can be read.
     moments: RefCell<Vec<u64>>,
     values_generated: Cell<u64>,
-    /// Whether a restore has left a gap in the log, which lasts long if a request had no outcome.
-    has_restored: Cell<bool>,
+    /// Whether a restore or an import has left a gap in the log, which lasts long if a request had no outcome.
+    has_gap: Cell<bool>,
     cached: RefCell<Option<read::CachedChecksum>>,
 }
 
@@ -74,7 +74,7 @@ impl Table {
             rows: RefCell::default(),
             moments: RefCell::default(),
             values_generated: Cell::new(0),
-            has_restored: Cell::new(false),
+            has_gap: Cell::new(false),
             cached: RefCell::default(),
         }
     }

@@ -188,6 +188,7 @@ impl Table {
         let (hold, mut prng) = (self.holds().hold(), self.client.prng.borrow_mut().fork());
         let commit_ts = self.timestamp().await;
         hold.raise(commit_ts - 1);
+        self.has_gap.set(true);
         let mut pairs = self.draw_keys().into_iter().map(|key| (key, self.draw_value())).collect();
         let import =
             imports::import(&self.client.inner, &self.history, &mut prng, ImportKind::Txn { commit_ts }, &mut pairs);
