@@ -3,7 +3,6 @@
 //! With `Apply`, `br` names parts that the leader reads from the storage. `basalt restore` sends rows with `WriteRows`.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use backup_log::{Entries, Keys, PART_BYTES_MAX, WriteRowsRequest, stored_pairs, unpack};
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use proto::backup::DataFileInfo;
 use proto::import_sstpb::{self as pb, KvMeta, RewriteRule};
 use proto::kvrpcpb::Context;
 use proto::rpc::{self, Status};
-use shard::import::{leader_read, write_versions};
+use shard::import::{SharedPart, leader_read, write_versions};
 use shard::staging::StagingError;
 use shard::{ApiMode, RegionError};
 
@@ -29,8 +28,6 @@ pub(super) const WRITE_ROWS: &str = "WriteRows";
 const STEP_BYTES: usize = 1 << 20;
 /// A smaller part is not worth keeping for other regions.
 const SHARED_BYTES_MIN: u64 = 1 << 20;
-/// How long an unused part stays in memory.
-const IDLE_TIME: Duration = Duration::from_secs(30);
 /// The bit of `txn_source` for imported rows, which change feeds leave out.
 const IMPORTED: u64 = 1 << 16;
 
@@ -107,13 +104,8 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
             write(download.await?).await?;
             continue;
         }
-        let (resources, (_in_use, ended)) =
-            (importer.host.node.resources.clone(), futures_channel::oneshot::channel::<()>());
-        executor::spawn_local(Class::Background, async move {
-            let _ = ended.await;
-            resources.downloads.free_idle_parts(IDLE_TIME).await;
-        });
-        let shared = downloads.share_part(part_id(&access, &meta), (bytes, importer.part_bytes), download).await?;
+        let shared =
+            SharedPart::get(&importer.host, part_id(&access, &meta), (bytes, importer.part_bytes), download).await?;
         write(shared.contents.clone()).await?;
     }
     Ok(())

@@ -147,7 +147,7 @@ impl ImportSst for Importer {
 
     /// `Apply` leaves no files, but only parts in memory.
     async fn clear_files(&self, _: CallContext, _: pb::ClearRequest) -> Result<pb::ClearResponse, Status> {
-        self.host.node.resources.downloads.free_idle_parts(Duration::ZERO).await;
+        shard::import::SharedPart::free_idle(&self.host).await;
         Ok(pb::ClearResponse::default())
     }
 

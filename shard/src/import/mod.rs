@@ -11,6 +11,7 @@ pub(crate) mod ingest;
 mod lost;
 mod propose;
 mod quorum;
+mod shared_part;
 mod unlogged;
 mod visibility;
 
@@ -29,6 +30,7 @@ pub use collect::collect_if_due;
 pub use confirm::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
 pub use lost::{GIVE_UP_METHOD, ImportProgress, give_up};
 pub use propose::{ImportError, ingest, write_versions};
+pub use shared_part::SharedPart;
 pub use unlogged::{OpenGap, checkpoint_log, unlogged};
 
 use crate::read::wait_for_lease;

@@ -18,6 +18,7 @@ use crate::router::message::{
     Cancellation, CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply,
 };
 use crate::router::outbox::Outbox;
+use crate::staging::Parts;
 use crate::state::{Latches, PeerInput, Shard};
 use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
 
@@ -73,6 +74,9 @@ pub struct CoreHost {
     invalidated_in: RefCell<BTreeMap<RegionId, u64>>,
     /// Notified when a generation starts.
     pub ts_invalidated: executor::Notify,
+    /// On core 0: the node's parts of a log backup, and the signal that one was filled or released.
+    pub(crate) log_parts: RefCell<Parts>,
+    pub(crate) log_parts_changed: executor::Notify,
 }
 
 impl CoreHost {
@@ -91,6 +95,8 @@ impl CoreHost {
             ts_generation: Cell::new(0),
             invalidated_in: RefCell::default(),
             ts_invalidated: executor::Notify::new(),
+            log_parts: RefCell::default(),
+            log_parts_changed: executor::Notify::new(),
         })
     }
 

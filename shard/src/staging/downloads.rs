@@ -1,14 +1,12 @@
-//! The node-wide limits for downloads of backup files: how many run at once, how fast, and in how much memory.
+//! The node-wide limits for downloads of backup files: how many run at once, and how fast.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base::TokenBucket;
-use bytes::Bytes;
 
 use crate::staging::StagingError;
-use crate::staging::parts::Parts;
 use crate::staging::store::lock;
 
 /// The most downloads that run or wait. BR sends up to 128 at once.
@@ -20,24 +18,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The downloads of a node, in the order of their arrival on any core.
 #[derive(Debug, Default)]
 pub struct Downloads {
-    state: Mutex<State>,
-}
-
-#[derive(Debug, Default)]
-struct State {
     /// Ascending numbers. The first ones run.
-    queue: VecDeque<u64>,
-    limiter: Option<Arc<TokenBucket>>,
-    parts: Parts,
-}
-
-/// Keeps a part of a log backup in memory until it is dropped.
-#[derive(Debug)]
-pub struct SharedPart<'a> {
-    downloads: &'a Downloads,
-    id: Bytes,
-    /// The unpacked part.
-    pub contents: Bytes,
+    queue: Mutex<VecDeque<u64>>,
+    limiter: Mutex<Option<Arc<TokenBucket>>>,
 }
 
 /// A place in the queue of [`Downloads`], which is given up when it is dropped.
@@ -50,12 +33,12 @@ pub struct DownloadTurn<'a> {
 impl Downloads {
     /// Limits the downloads that start from now on to `bytes_per_second` together; 0 removes the limit.
     pub fn set_speed_limit(&self, bytes_per_second: u64) {
-        lock(&self.state).limiter = (bytes_per_second > 0).then(|| Arc::new(TokenBucket::new(bytes_per_second, 0)));
+        *lock(&self.limiter) = (bytes_per_second > 0).then(|| Arc::new(TokenBucket::new(bytes_per_second, 0)));
     }
 
     /// Returns the limiter that downloads share, if there is a limit.
     pub fn limiter(&self) -> Option<Arc<TokenBucket>> {
-        lock(&self.state).limiter.clone()
+        lock(&self.limiter).clone()
     }
 
     /// Waits until fewer than `running_max` earlier downloads are left.
@@ -72,40 +55,8 @@ impl Downloads {
         }
     }
 
-    /// Returns the part `id`, and runs `download` unless another caller has. That takes `bytes`, of `bytes_max` for all parts.
-    ///
-    /// # Errors
-    /// Those of `download`.
-    pub async fn share_part<E>(
-        &self,
-        id: Bytes,
-        (bytes, bytes_max): (u64, u64),
-        download: impl Future<Output = Result<Bytes, E>>,
-    ) -> Result<SharedPart<'_>, E> {
-        let known = loop {
-            if let Some(known) = lock(&self.state).parts.acquire(&id, bytes, bytes_max) {
-                break known;
-            }
-            executor::sleep(POLL_INTERVAL).await;
-        };
-        let mut part = SharedPart { downloads: self, id, contents: known.clone().unwrap_or_default() };
-        if known.is_none() {
-            part.contents = download.await?;
-            lock(&self.state).parts.fill(&part.id, part.contents.clone());
-        }
-        Ok(part)
-    }
-
-    /// Waits for `period`, and frees the parts that were idle throughout.
-    pub async fn free_idle_parts(&self, period: Duration) {
-        let uses = lock(&self.state).parts.uses();
-        executor::sleep(period).await;
-        let idle = lock(&self.state).parts.evict(uses);
-        drop(executor::PoolDrop::new(!idle.is_empty(), idle));
-    }
-
     fn enqueue(&self) -> Result<DownloadTurn<'_>, StagingError> {
-        let queue = &mut lock(&self.state).queue;
+        let mut queue = lock(&self.queue);
         if queue.len() >= QUEUED_MAX {
             return Err(StagingError::TooManyStreams);
         }
@@ -117,18 +68,12 @@ impl Downloads {
 
 impl DownloadTurn<'_> {
     fn position(&self) -> usize {
-        lock(&self.downloads.state).queue.partition_point(|number| *number < self.number)
+        lock(&self.downloads.queue).partition_point(|number| *number < self.number)
     }
 }
 
 impl Drop for DownloadTurn<'_> {
     fn drop(&mut self) {
-        lock(&self.downloads.state).queue.retain(|number| *number != self.number);
-    }
-}
-
-impl Drop for SharedPart<'_> {
-    fn drop(&mut self) {
-        lock(&self.downloads.state).parts.release(&self.id);
+        lock(&self.downloads.queue).retain(|number| *number != self.number);
     }
 }

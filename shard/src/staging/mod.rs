@@ -20,8 +20,9 @@ use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 use proto::metapb::RegionEpoch;
 
-pub use downloads::{DownloadTurn, Downloads, SharedPart};
+pub use downloads::{DownloadTurn, Downloads};
 pub(crate) use expiry::align_expiry;
+pub(crate) use parts::Parts;
 pub(crate) use store::{IdleFile, StagedFile};
 pub use store::{Staging, StagingPath};
 pub use switches::ImportSwitches;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 /// Parts by an id that covers their place and their keys.
 #[derive(Debug, Default)]
-pub(super) struct Parts {
+pub(crate) struct Parts {
     slots: BTreeMap<Bytes, Slot>,
     uses: u64,
 }
@@ -23,7 +23,7 @@ struct Slot {
 impl Parts {
     /// Adds a user to a part, and returns the contents unless that user must download them. `None` means to wait. A part
     /// that exceeds `bytes_max` is admitted alone.
-    pub(super) fn acquire(&mut self, id: &Bytes, bytes: u64, bytes_max: u64) -> Option<Option<Bytes>> {
+    pub(crate) fn acquire(&mut self, id: &Bytes, bytes: u64, bytes_max: u64) -> Option<Option<Bytes>> {
         if let Some(slot) = self.slots.get_mut(id) {
             let contents = slot.contents.clone()?;
             slot.users += 1;
@@ -38,13 +38,13 @@ impl Parts {
         Some(None)
     }
 
-    pub(super) fn fill(&mut self, id: &Bytes, contents: Bytes) {
+    pub(crate) fn fill(&mut self, id: &Bytes, contents: Bytes) {
         if let Some(slot) = self.slots.get_mut(id) {
             (slot.bytes, slot.contents) = (contents.len() as u64, Some(contents));
         }
     }
 
-    pub(super) fn release(&mut self, id: &Bytes) {
+    pub(crate) fn release(&mut self, id: &Bytes) {
         let Some(slot) = self.slots.get_mut(id) else { return };
         self.uses += 1;
         (slot.users, slot.last_use) = (slot.users - 1, self.uses);
@@ -54,12 +54,12 @@ impl Parts {
     }
 
     /// Counts the uses that have ended.
-    pub(super) fn uses(&self) -> u64 {
+    pub(crate) fn uses(&self) -> u64 {
         self.uses
     }
 
     /// Removes the parts that have been idle since that count was `uses`, and returns them.
-    pub(super) fn evict(&mut self, uses: u64) -> Vec<Bytes> {
+    pub(crate) fn evict(&mut self, uses: u64) -> Vec<Bytes> {
         let idle = self.slots.extract_if(.., |_, slot| slot.users == 0 && slot.last_use <= uses);
         idle.filter_map(|(_, slot)| slot.contents).collect()
     }
