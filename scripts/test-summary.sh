@@ -13,7 +13,9 @@ matching '^== .*: [0-9]+ s$' | sed -E 's/^== (.*): ([0-9]+) s$/\2\t\1/'
 echo "== slowest tests"
 matching '^ +PASS \[' | sed -E 's/^[^[]*\[ *([0-9]+)[.0-9]*s\] (\([^)]*\) )?/\1\t/' | sort -rn | head -n 15
 echo "== results"
-matching '^ +(Summary|FAIL|TIMEOUT|SIG[A-Z]+) \[|^FAILED |^[0-9]+ (passed|failed)|panicked at' | cut -c1-300 | tail -n 60
+matching '^ +(Summary|FAIL|TIMEOUT|SIG[A-Z]+) \[|^FAILED |^[0-9]+ (passed|failed)' | cut -c1-300 | tail -n 40
+# A panic's message is on the line after its place.
+cat "$logs"/*.log | grep -a -A1 --no-group-separator 'panicked at' | awk '!seen[$0]++' | cut -c1-600 | head -n 30
 echo "== skips"
 matching 'SKIPPED'
 if [ "${CI:-}" = true ] && matching 'SKIPPED' | grep -qvFf "$(dirname "$0")/../.ci/allowed-skips.txt"; then
