@@ -138,3 +138,19 @@ impl CredentialProvider for AssumeRole {
         outcome.map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_session_ends_at_a_plausible_expiration() {
+        for (minutes, expected) in [(15, 300..=900), (600, 3600..=3600), (-1, 3600..=3600)] {
+            let end = jiff::Timestamp::now() + jiff::SignedDuration::from_mins(minutes);
+            let keys = "<AccessKeyId>a</AccessKeyId><SecretAccessKey>b</SecretAccessKey><SessionToken>c</SessionToken>";
+            let grant = format!("<Credentials>{keys}<Expiration>{end}</Expiration></Credentials>");
+            let (_, session) = parse(&format!("<R><AssumeRoleResult>{grant}</AssumeRoleResult></R>")).expect("a grant");
+            assert!(expected.contains(&session.as_secs()), "{minutes} minutes: {session:?}");
+        }
+    }
+}
