@@ -58,6 +58,9 @@ impl Rights {
             etcd_read.push(of_key("/basalt/upgrade"));
             etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
         }
+        if [Roles::GC, Roles::CDC, Roles::BACKUP].into_iter().any(|role| roles.has_any(role)) {
+            etcd_read.push(of_prefix("/basalt/restore/period/"));
+        }
         if roles.has_any(Roles::GC) {
             etcd_read.push(of_prefix("/tidb/server/minstartts"));
             etcd_write.extend(safe_points.iter().cloned());

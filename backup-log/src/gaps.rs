@@ -37,6 +37,9 @@ pub struct Gap {
     /// For a summary: the path of the file with its gaps, which may include an earlier summary.
     #[prost(string, tag = "7")]
     pub details: String,
+    /// If not 0, the log has the change at this timestamp, which had already passed. Only a backup from then on can lack it.
+    #[prost(uint64, tag = "8")]
+    pub logged_at: u64,
 }
 
 impl Index {
@@ -50,11 +53,13 @@ impl Index {
         self.gaps.push(gap);
     }
 
-    /// Records when the operation that began at `started` has finished, or with `None` that it had no effect.
-    pub fn close_gap(&mut self, started: u64, finished: Option<u64>) {
+    /// Sets `finished` and `logged_at` for the operation that began at `started`. `None` means that it had no effect.
+    pub fn close_gap(&mut self, started: u64, outcome: Option<(u64, u64)>) {
         let Some(at) = self.gaps.iter().position(|gap| gap.is_open && gap.started == started) else { return };
-        match finished {
-            Some(finished) => (self.gaps[at].finished, self.gaps[at].is_open) = (finished, false),
+        match outcome {
+            Some((finished, logged_at)) => {
+                self.gaps[at] = Gap { finished, logged_at, is_open: false, ..self.gaps[at].clone() }
+            }
             None => drop(self.gaps.remove(at)),
         }
     }
@@ -84,6 +89,7 @@ impl Gap {
             checkpoint: all.checkpoint.min(other.checkpoint),
             started: all.started.min(other.started),
             finished: all.finished.max(other.finished),
+            logged_at: all.logged_at.min(other.logged_at),
             ..Gap::default()
         });
         all.map(|all| Gap { is_open: false, details: String::new(), ..all })
@@ -117,7 +123,7 @@ mod tests {
                 0 => index.close_gap(started, None),
                 1 => expected.push(gap),
                 _ => {
-                    index.close_gap(started, Some(started + 1));
+                    index.close_gap(started, Some((started + 1, 0)));
                     expected.push(Gap { finished: started + 1, ..gap });
                 }
             }

@@ -34,6 +34,6 @@ pub use error::{Cause, Damage, Error, Obstacle, Result};
 pub use manifest::Summary;
 pub use moment::Moment;
 pub use progress::{Progress, Unit};
-pub use restore::{ExistingKeys, KeyspaceMatch, PointInTime, RestoreOptions, RestoreSummary, restore};
+pub use restore::{ExistingKeys, KeyspaceMatch, PointInTime, RestoreOptions, RestoreSummary, find_restore, restore};
 pub use scope::{Mode, Selection};
 pub use verify::verify;

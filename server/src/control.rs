@@ -50,8 +50,8 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
         CoordinatorMessage::CheckpointLog { start, end, reply } => {
             respond(reply, urgent::checkpoint(coordinator.clone(), start, end))
         }
-        CoordinatorMessage::CloseGap { id, has_effect, reply } => {
-            respond(reply, gaps::close(coordinator.clone(), id, has_effect))
+        CoordinatorMessage::CloseGap { id, logged_at, reply } => {
+            respond(reply, gaps::close(coordinator.clone(), id, logged_at))
         }
         CoordinatorMessage::Wait { id, wait, on_deadlock } => add_wait(coordinator, id, wait, on_deadlock),
         CoordinatorMessage::WaitEnded { txn, id } => remove_wait(coordinator, txn, id),

@@ -121,14 +121,15 @@ def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, t
         ask(cluster, key, kind(start_key=name, end_key=name + b"\0"))
 
     pairs = random_pairs(key, 20, 1 << 20)
-    write(cluster, {key: b"old"})
+    kept = {key: b"old", key + b"kept": b"old"}
+    write(cluster, kept)
     with logging(cluster, tmp_path):
         since = back_up(cluster, tmp_path, key)
         succeeds(cluster, "backup", "-s", tmp_path / "part", "--since-ts", since, *within(key))
         write(cluster, pairs)
     assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"), "--allow-non-empty")
     succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
-    meddle(key + b"a")
+    meddle(key)
     assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"))
     with running(cluster, *restore(tmp_path, "latest"), "--replace", "--rate-limit=512KiB") as process:
         wait_for("a replayed key", lambda: read(cluster, key + b"0"))
@@ -137,7 +138,24 @@ def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, t
     meddle(key)
     assert "--replace" in fails(cluster, *restore(tmp_path, "latest"))
     succeeds(cluster, *restore(tmp_path, "latest"), "--replace")
-    assert read(cluster, key) == {key: b"old", **pairs}
+    assert read(cluster, key) == kept | pairs
+
+
+def test_a_watch_does_not_pass_a_restore_into_its_range(cluster, key, tmp_path):
+    def watch(prefix, since, until):
+        bounds = prefix.hex(), (prefix + b"z").hex()
+        return Ctl(cluster.pd_address, "--txn").run("watch", "--hex", f"--from={since}", f"--until={until}", *bounds)
+
+    write(cluster, {key + b"a": b"old"})
+    since = back_up(cluster, tmp_path, key + b"a")
+    write(cluster, {key + b"added": b"1"})
+    before = cluster.timestamps(1)
+    succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
+    after = cluster.timestamps(1)
+    across = watch(key, since, after)
+    assert across.returncode == 1 and "copy the range again" in across.stderr
+    for unaffected in (key, since, before), (key, after, cluster.timestamps(1)), (key + b"b", since, after):
+        assert watch(*unaffected).returncode == 0
 
 
 def test_a_flashback_below_the_checkpoint_is_logged(cluster, key, tmp_path):
@@ -146,9 +164,11 @@ def test_a_flashback_below_the_checkpoint_is_logged(cluster, key, tmp_path):
         version = back_up(cluster, tmp_path, key)
         write(cluster, {key: b"mistake"})
         start, commit_ts = cluster.timestamps(1), logged_moment(cluster)
+        succeeds(cluster, "backup", "-s", tmp_path / "between", *within(key))
         assert not ask(cluster, key, prepare_flashback(version, start, key, key + b"z")).error
         assert not ask(cluster, key, flashback(version, start, commit_ts, key, key + b"z")).error
     write(cluster, {key: None})
+    assert "--skip-gaps" in fails(cluster, *restore(tmp_path, "latest", "between"))
     succeeds(cluster, *restore(tmp_path, "latest"))
     assert read(cluster, key) == {key: b"right"}
 

@@ -89,11 +89,19 @@ impl<'a> GcHold<'a> {
     }
 }
 
-/// Returns the GC scopes of the transactional keys in `range`, given the keyspaces that have their own safe point.
+/// Returns how far GC may have run in `scope`.
+pub(crate) async fn highest_safe_point(cluster: &Cluster, scope: &Scope) -> Attempt<u64> {
+    let own = if scope.api == ApiVersion::V2 { cluster.pd.keyspace_safe_points().await? } else { Vec::new() };
+    let scopes = gc_scopes(&scope.range, own.iter().map(|(id, _)| *id));
+    let shared = if scopes.contains(&None) { cluster.pd.gc_safe_point().await? } else { 0 };
+    Ok(own.iter().filter(|(id, _)| scopes.contains(&Some(*id))).fold(shared, |highest, (_, ts)| highest.max(*ts)))
+}
+
+/// Returns the GC scopes of the keys in `range`, given the keyspaces that have their own safe point.
 fn gc_scopes(range: &KeyRange, own: impl Iterator<Item = u32>) -> Vec<Option<u32>> {
-    let keys = |id: u32| KeyRange::of_keyspace(b'x', id);
-    let overlapping: Vec<u32> = own.filter(|id| keys(*id).intersect(range).is_some()).collect();
-    let needs_cluster = !overlapping.iter().any(|id| keys(*id).covers(range));
+    let keys = |id: u32| [b'r', b'x'].into_iter().map(move |mode| KeyRange::of_keyspace(mode, id));
+    let overlapping: Vec<u32> = own.filter(|id| keys(*id).any(|keys| keys.intersect(range).is_some())).collect();
+    let needs_cluster = !overlapping.iter().flat_map(|id| keys(*id)).any(|keys| keys.covers(range));
     overlapping.into_iter().map(Some).chain(needs_cluster.then_some(None)).collect()
 }
 
@@ -106,6 +114,7 @@ mod tests {
         for (range, expected) in [
             (KeyRange::default(), vec![Some(2), Some(5), None]),
             (KeyRange::of_keyspace(b'x', 2), vec![Some(2)]),
+            (KeyRange::of_keyspace(b'r', 2), vec![Some(2)]),
             (KeyRange::of_keyspace(b'x', 3), vec![None]),
             (KeyRange::new(b"x\0\0\x05a", b"y"), vec![Some(5), None]),
         ] {

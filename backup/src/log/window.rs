@@ -82,7 +82,8 @@ impl<'a> Window<'a> {
             // An operation during the backup may have changed what that has read.
             let after = if gap.started < self.finished { 0 } else { gap.checkpoint };
             let cause = Cause::Gap { started: Moment(gap.started), finished: Moment(gap.finished) };
-            let keys = gap_range(gap).filter(|_| gap.finished > self.full_ts && after < to);
+            let keys =
+                gap_range(gap).filter(|_| gap.finished > self.full_ts && gap.logged_at <= self.since && after < to);
             within(keys, ranges, (after, u64::MAX), cause)
         };
         let is_wanted = |gap: &Gap| !obstacles(gap).is_empty();

@@ -4,6 +4,7 @@ use client::{ChangeFeed, Extras, FeedOptions};
 
 use super::Run;
 use super::placement::Placement;
+use crate::cluster::gc::highest_safe_point;
 use crate::{Mode, Result};
 
 /// One change suffices.
@@ -13,7 +14,7 @@ impl Run<'_> {
     /// Returns whether a key that the restore places has changed after `ts`, unless the stores cannot tell.
     pub(super) async fn has_changed_since(&self, placement: &Placement, ts: u64) -> Result<Option<bool>> {
         let (now, is_raw) = (self.cluster.timestamp().await?, self.scope.mode == Mode::Raw);
-        let safe_point = async || Ok(self.cluster.pd.gc_safe_point().await?);
+        let safe_point = async || highest_safe_point(self.cluster, &self.scope).await;
         // The stores check only a transactional feed against GC.
         if ts == 0 || (is_raw && self.cluster.retry("read the safe point", safe_point).await? > ts) {
             return Ok(None);

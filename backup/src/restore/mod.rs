@@ -3,7 +3,7 @@
 //! `placement` matches the keyspaces. `record` decides whether the range may be written, and keeps the progress in PD.
 //! `layout` prepares the regions. `ingest` loads one piece through `download`, and `checksum` compares it with the backup.
 //! `changes` reads a log backup, through `sorter` and `runs`, and `replay` writes the result in each `batch`.
-//! `clear` deletes keys, and `foreign` looks for the writes of others.
+//! `clear` deletes keys, and `foreign` looks for the writes of others. `period` tells watches of the restore.
 //!
 //! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
 //! newer deletes in a range that looks empty, or join old versions below the GC safe point, which each replica removes
@@ -17,6 +17,7 @@ mod download;
 mod foreign;
 mod ingest;
 mod layout;
+mod period;
 mod placement;
 mod record;
 mod replay;
@@ -37,6 +38,7 @@ use serde_json::json;
 pub use changes::PointInTime;
 use changes::{Changes, Continuation};
 use checksum::Comparison;
+pub use period::find_restore;
 pub use placement::KeyspaceMatch;
 use placement::{PlacedPiece, Placement};
 use record::Record;
@@ -54,6 +56,8 @@ use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary,
 /// How long the pause of scheduling and GC outlives the command.
 const PAUSE_TTL: Duration = Duration::from_secs(60);
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
+/// How soon a watch that has begun during the restore learns of it.
+const PERIOD_INTERVAL: Duration = Duration::from_secs(1);
 /// The pieces in flight for each store, unless the options set their number.
 const PIECES_PER_STORE: usize = 4;
 
@@ -251,6 +255,19 @@ impl Run<'_> {
             let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
             verify_files(self.archive, files, self.progress).await?;
         }
+        let started = self.cluster.timestamp().await?;
+        self.record_period(started).await?;
+        let write = Box::pin(self.write(placement, changes, record, started));
+        guarded(write, keep(PERIOD_INTERVAL, async || self.record_period(started).await)).await
+    }
+
+    async fn write(
+        &self,
+        placement: &Placement,
+        changes: Option<Changes>,
+        mut record: Record,
+        started: u64,
+    ) -> Result<(u64, u64)> {
         if self.options.existing_keys == ExistingKeys::Replace && record.written_ts == 0 {
             // A range that is half deleted is no base, and no run without the flag may continue in it.
             self.save(&Record::of_clearing()).await?;
@@ -280,6 +297,7 @@ impl Run<'_> {
         let load = async {
             self.pause().await?;
             let verified = Box::pin(self.load(changes, stamps, &record, &save)).await?;
+            self.record_period(started).await?;
             let has_keys = self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
             record.borrow_mut().was_left_empty = !has_keys;
             Ok((verified, record.borrow().replayed_keys))

@@ -180,7 +180,11 @@ impl Run<'_> {
     }
 
     pub(super) async fn save(&self, record: &Record) -> Result<()> {
-        let (pd, key, value) = (&self.cluster.pd, self.record_key(), Bytes::from(record.encode_to_vec()));
+        self.store(self.record_key(), record.encode_to_vec().into()).await
+    }
+
+    pub(super) async fn store(&self, key: Bytes, value: Bytes) -> Result<()> {
+        let pd = &self.cluster.pd;
         let put = async || {
             let current = pd.etcd_get(&key).await?.unwrap_or_default();
             let is_saved =

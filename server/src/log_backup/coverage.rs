@@ -39,7 +39,13 @@ async fn find_uncovered(run: &Run<'_>, records: &Index) -> Outcome<Option<Gap>> 
         let mut parts = logged
             .iter()
             .filter_map(|(start, end)| KeyRange::new(start, end).intersect(&KeyRange::new(&gap.start, &gap.end)));
-        parts.any(|part| backups.min(&part.start, &part.end) < gap.finished)
+        let lacks_it = |ts: u64| (gap.logged_at..gap.finished).contains(&ts);
+        parts.any(|part| {
+            lacks_it(backups.min(&part.start, &part.end))
+                || backups
+                    .iter()
+                    .any(|(start, end, ts)| lacks_it(ts) && part.intersect(&KeyRange { start, end }).is_some())
+        })
     };
     loop {
         gaps.retain(is_uncovered);

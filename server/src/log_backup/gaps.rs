@@ -59,18 +59,18 @@ pub(crate) async fn open(coordinator: Rc<Coordinator>, start: Bytes, end: Bytes)
         .unwrap_or_else(|_| Err("PD did not respond in time".into()));
     match id {
         Some(_) if recorded.is_ok() => add(&coordinator.log_task.metrics.gaps_total, 1),
-        Some(id) => drop(executor::spawn_local(Class::Background, close(coordinator, id, false))),
+        Some(id) => drop(executor::spawn_local(Class::Background, close(coordinator, id, None))),
         None => {}
     }
     recorded.map(|()| id)
 }
 
-pub(crate) async fn close(coordinator: Rc<Coordinator>, id: u64, has_effect: bool) {
+pub(crate) async fn close(coordinator: Rc<Coordinator>, id: u64, logged_at: Option<u64>) {
     let attempt = async || {
         let Some(task) = coordinator.log_task.task() else { return Ok(()) };
-        let finished = if has_effect { Some(coordinator.pd()?.timestamps(1).await?) } else { None };
+        let finished = if logged_at.is_some() { Some(coordinator.pd()?.timestamps(1).await?) } else { None };
         let _turn = coordinator.log_task.recording.lock().await;
-        update(&coordinator, &task, |record| record.close_gap(id, finished)).await
+        update(&coordinator, &task, |record| record.close_gap(id, finished.zip(logged_at))).await
     };
     let mut backoff = Backoff::default();
     for _ in 0..CLOSE_ATTEMPTS {

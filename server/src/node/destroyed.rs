@@ -19,8 +19,8 @@ use crate::{Node, state_file};
 
 pub(crate) const FILE: &str = "destroyed-ranges.json";
 const RETENTION_S: u64 = 7 * 86_400;
-/// A request that is repeated within this time is not recorded again. Every core reports each request.
-const REPEAT_S: u64 = 3600;
+/// A range from further in the future stems from a wrong clock.
+const AHEAD_MAX_S: u64 = 3600;
 /// How often old ranges are forgotten, and a failed write is repeated.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Above this many ranges, neighbours are merged. Merging excludes more keys, never fewer.
@@ -52,11 +52,11 @@ impl Ranges {
         self.is_saved = false;
     }
 
-    /// Returns whether a neighbour of `new` contains it, and is about as recent.
+    /// Returns whether a neighbour of `new` contains it, and is as recent. A resumed restore needs the time of the last request.
     fn covers(&self, new: &Range) -> bool {
         let at = self.ranges.partition_point(|old| (&old.start_key, &old.end_key) < (&new.start_key, &new.end_key));
         self.ranges.iter().skip(at.saturating_sub(1)).take(2).any(|old| {
-            let is_as_recent = new.destroyed_at_s.saturating_sub(old.destroyed_at_s) < REPEAT_S;
+            let is_as_recent = new.destroyed_at_s <= old.destroyed_at_s;
             is_as_recent && old.start_key <= new.start_key && new.end_key <= old.end_key
         })
     }
@@ -88,7 +88,7 @@ impl Ranges {
     /// Forgets old ranges. Those from a clock that was far ahead count as destroyed now.
     fn forget_old(&mut self, now_s: u64) {
         self.ranges.retain_mut(|range| {
-            let is_ahead = range.destroyed_at_s > now_s + REPEAT_S;
+            let is_ahead = range.destroyed_at_s > now_s + AHEAD_MAX_S;
             if is_ahead {
                 range.destroyed_at_s = now_s;
             }
@@ -188,8 +188,10 @@ mod tests {
         let mut all = Ranges { ranges: state_file::parse(format_1).expect("ranges"), is_saved: true };
         assert_eq!(all.overlapping(b"c", b""), [kvrpcpb::KeyRange { start_key: "b".into(), end_key: "m".into() }]);
         assert_eq!(all.overlapping(b"m", b""), []);
+        all.add(all.ranges.clone());
+        assert!(all.is_saved, "every core reports each request");
         all.add(vec![Range { destroyed_at_s: 101, ..all.ranges[0].clone() }]);
-        assert!(all.is_saved);
+        assert_eq!(all.ranges[0].destroyed_at_s, 101);
         all.add(vec![Range { destroyed_at_s: 9000, ..all.ranges[0].clone() }]);
         all.forget_old(8999 + RETENTION_S);
         assert_eq!((all.ranges.len(), all.is_saved), (1, false));

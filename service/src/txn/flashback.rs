@@ -102,14 +102,17 @@ impl Request {
             return self.commit_flashback(&context, start_ts, &source, work).await;
         };
         // The timestamp was fetched before the preparation. Only the present subscriptions can log versions below their
-        // checkpoint, so there is a gap until they have.
+        // checkpoint, so there is a gap until they have. It stays for the backups that were read in between.
         let range = <[_; 2]>::from(source.within(&closed)).map(Bytes::copy_from_slice);
         let gap = Box::pin(OpenGap::new(&service.host, range.clone().into())).await?;
         let result = Box::pin(self.commit_flashback(&context, start_ts, &source, work)).await;
         let is_logged = result.is_ok()
             && Box::pin(checkpoint_log(&service.host, range.into())).await
             && position().is_some_and(|(now, _)| !now.is_empty() && now == subscriptions);
-        Box::pin(gap.close(!is_logged)).await;
+        match is_logged {
+            true => Box::pin(gap.close_as_logged_at(commit_ts.0)).await,
+            false => Box::pin(gap.close(true)).await,
+        }
         result
     }
 

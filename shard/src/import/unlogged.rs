@@ -39,8 +39,17 @@ impl OpenGap<'_> {
 
     /// Records the end of the change, and removes the gap unless the log lacks something.
     pub async fn close(self, has_effect: bool) {
+        self.record_end(has_effect.then_some(0)).await;
+    }
+
+    /// Records the end of a change that the log has at `ts`, which had already passed.
+    pub async fn close_as_logged_at(self, ts: u64) {
+        self.record_end(Some(ts)).await;
+    }
+
+    async fn record_end(self, logged_at: Option<u64>) {
         let (Some(id), (reply, receiver)) = (self.id, reply()) else { return };
-        self.host.control(CoreId(0), CoordinatorMessage::CloseGap { id, has_effect, reply });
+        self.host.control(CoreId(0), CoordinatorMessage::CloseGap { id, logged_at, reply });
         // A gap that stays open only refuses more restores.
         let _ = executor::timeout(RECORD_TIMEOUT, receiver.wait()).await;
     }

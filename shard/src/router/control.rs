@@ -76,8 +76,9 @@ pub enum CoordinatorMessage {
     FlushLog { reply: Reply<bool> },
     /// Records a gap of the log backup in an encoded range. Replies with its id, unless no task needs it.
     OpenGap { start: Bytes, end: Bytes, reply: Reply<Result<Option<u64>, CoordinatorError>> },
-    /// The operation of a gap has finished, or has failed without effect. Replies even if that is not recorded.
-    CloseGap { id: u64, has_effect: bool, reply: Reply<()> },
+    /// The operation of a gap has finished. `logged_at` is `None` if it had no effect, and 0 if the log lacks it.
+    /// Replies even if that is not recorded.
+    CloseGap { id: u64, logged_at: Option<u64>, reply: Reply<()> },
     /// See [`checkpoint_log`](crate::import::checkpoint_log).
     CheckpointLog { start: Bytes, end: Bytes, reply: Reply<bool> },
     /// A transaction starts waiting for a lock; `id` is unique on this node. `on_deadlock` receives the cycle, this

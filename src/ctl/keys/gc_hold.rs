@@ -26,7 +26,10 @@ impl<'a> GcHold<'a> {
     pub(super) async fn new(cluster: &Cluster, session: &'a Session, now: u64) -> Result<GcHold<'a>> {
         let mut keyspace = session.scope.keyspace;
         if is_tenant(cluster).await {
-            note("without the role cdc, gc or backup, the watch does not hold GC back, and fails if GC passes it");
+            note(
+                "without the role cdc, gc or backup, the watch does not hold GC back, and fails if GC passes it; \
+                 it also does not notice a restore",
+            );
             return Ok(GcHold { session, service: None, keyspace });
         }
         if let Some(id) = keyspace {

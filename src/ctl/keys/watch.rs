@@ -1,9 +1,10 @@
 //! `basalt ctl watch`. It prints timestamps as strings, because many JSON parsers would round them as numbers.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use client::{Change, ChangeFeed, DeletedRange, Extras, FeedOptions, KeyRange};
 use serde_json::{Value, json};
 
@@ -45,7 +46,8 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
     ensure!(checkpoint <= now, "--from is in the future; the current timestamp is {now}");
     ensure!(checkpoint <= until, "--until must not be before --from, which is {checkpoint}");
     Box::pin(tikv::check_watch(session, &range)).await?;
-    let watch = Watch { keys, session, hold: Box::pin(GcHold::new(keys.cluster, session, now)).await? };
+    let hold = Box::pin(GcHold::new(keys.cluster, session, now)).await?;
+    let watch = Watch { keys, session, range: range.clone(), sees_restores: hold.is_held().into(), hold };
     let options = FeedOptions {
         range,
         is_raw: session.scope.mode == Mode::Raw,
@@ -61,7 +63,10 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
 struct Watch<'a> {
     keys: &'a Keys<'a>,
     session: &'a Session,
+    range: KeyRange,
     hold: GcHold<'a>,
+    /// Whether the user may read PD's records of restores.
+    sees_restores: Cell<bool>,
 }
 
 impl Watch<'_> {
@@ -89,7 +94,29 @@ impl Watch<'_> {
             let is_first = std::mem::replace(&mut position, feed.resolved().min(until)) == start;
             // Until all stores have advanced the feed, a raw write may get a cached timestamp below its start.
             if position > start && (is_first || is_due || !changes.is_empty() || position == until) {
+                Box::pin(self.check_restores((start, position))).await?;
                 self.print(&changes, position)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a restore has written to the range in this period. Waits for PD without limit, as the hold does.
+    async fn check_restores(&self, period: (u64, u64)) -> Result<()> {
+        let (stores, is_raw) = (&self.session.stores, self.session.scope.mode == Mode::Raw);
+        let find = async || backup::find_restore(stores, &self.range, is_raw, period).await;
+        while self.sees_restores.get() {
+            match stores.retry("look for restores", find).await {
+                Ok(None) => break,
+                Ok(Some(started)) => bail!(
+                    "a restore into the range began at {started}, and the feed lacks its changes; once it has finished, \
+                     start a watch without --from and copy the range again"
+                ),
+                Err(error @ client::Error::Stalled { .. }) => note(&error.to_string()),
+                Err(error) => {
+                    note(&format!("{error}; the watch will not notice one"));
+                    self.sees_restores.set(false);
+                }
             }
         }
         Ok(())
