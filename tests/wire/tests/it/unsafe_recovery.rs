@@ -44,6 +44,12 @@ fn prepare(cluster: &Cluster) {
             }
             region["start_key"] == bound
         });
+        // The last request may have followed the split. The stock PD keeps that operator, and refuses all others.
+        drop(cluster.send(
+            "DELETE",
+            &format!("/pd/api/v1/operators/{}", region_of(cluster, number)["id"]),
+            &Value::Null,
+        ));
     }
     cluster.wait_for_replicas(3);
     pause_repairs(cluster, 3600);
