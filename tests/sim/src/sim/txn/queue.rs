@@ -101,7 +101,7 @@ impl Queue {
         let restore = async || log_backup::restore(&location, to, excuses).await;
         if has(Feature::Cancellation) && self.client.one_in(4) {
             hold.keep();
-            drop(executor::timeout(Duration::from_millis(20 << self.client.below(8)), Box::pin(restore())).await);
+            drop(executor::timeout(Duration::from_millis(40 << self.client.below(8)), Box::pin(restore())).await);
         }
         if self.retry(restore).await {
             assert_eq!(self.observe().await.1, expected, "{} differs from its moment {to}", self.range());

@@ -115,7 +115,10 @@ impl Table {
                 drop(self.advance_own_safe_point(self.draw_moment()).await)
             }
             11 if has(Feature::Backups) => Box::pin(self.back_up_and_restore(now)).await,
-            22 | 23 if has(Feature::Backups) && has(Feature::LogBackup) => Box::pin(self.roll_forward(now)).await,
+            // It also takes some turns of absent features.
+            4..=8 | 22 | 23 if has(Feature::Backups) && has(Feature::LogBackup) => {
+                Box::pin(self.roll_forward(now)).await
+            }
             12..=14 => drop(self.scan(now, self.draw_replica()).await),
             15..=17 => drop(self.scan(self.draw_moment(), self.draw_replica()).await),
             18 if has(Feature::Gc) && self.client.one_in(2) => self.leave_garbage().await,
