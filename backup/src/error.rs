@@ -128,7 +128,7 @@ pub struct Obstacle {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[allow(missing_docs, reason = "the messages say it all")]
 pub enum Cause {
-    #[display("were imported or deleted as a range at {started}, which the log does not hold")]
+    #[display("were imported, flashed back or deleted as a range at {started}, which the log does not hold")]
     Gap { started: Moment, finished: Moment },
     #[display("were deleted as a range at {_0}, before the log had stored all their changes")]
     EarlyDelete(Moment),

@@ -116,8 +116,6 @@ def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, t
     def meddle(name):
         if not kind:
             return write(cluster, {name + b"stray": b"1"})
-        # Stores record destructions by the second.
-        time.sleep(1)
         ask(cluster, key, kind(start_key=name, end_key=name + b"\0"))
 
     pairs = random_pairs(key, 20, 1 << 20)
@@ -129,6 +127,8 @@ def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, t
         write(cluster, pairs)
     assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"), "--allow-non-empty")
     succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
+    # Stores record destructions by the second, which only a restore with a log allows for.
+    time.sleep(1)
     meddle(key)
     assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"))
     with running(cluster, *restore(tmp_path, "latest"), "--replace", "--rate-limit=512KiB") as process:
@@ -152,9 +152,11 @@ def test_a_watch_does_not_pass_a_restore_into_its_range(cluster, key, tmp_path):
     before = cluster.timestamps(1)
     succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
     after = cluster.timestamps(1)
+    between = cluster.timestamps(1)
+    succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
     across = watch(key, since, after)
     assert across.returncode == 1 and "copy the range again" in across.stderr
-    for unaffected in (key, since, before), (key, after, cluster.timestamps(1)), (key + b"b", since, after):
+    for unaffected in (key, since, before), (key, after, between), (key + b"b", since, after):
         assert watch(*unaffected).returncode == 0
 
 
@@ -171,6 +173,21 @@ def test_a_flashback_below_the_checkpoint_is_logged(cluster, key, tmp_path):
     assert "--skip-gaps" in fails(cluster, *restore(tmp_path, "latest", "between"))
     succeeds(cluster, *restore(tmp_path, "latest"))
     assert read(cluster, key) == {key: b"right"}
+
+
+def test_a_backup_that_an_early_flashback_outdates_is_refused_while_the_log_lags(cluster, key, tmp_path):
+    row, locked = key + b"a", key + b"locked"
+    with logging(cluster, tmp_path):
+        version = cluster.timestamps(1)
+        write(cluster, {row: b"mistake"})
+        other = cluster.timestamps(1)
+        assert not ask(cluster, key, prewrite(other, put(locked), lock_ttl=10**8)).errors
+        start, commit_ts = cluster.timestamps(1), cluster.timestamps(1)
+        back_up(cluster, tmp_path, row)
+        assert not ask(cluster, key, prepare_flashback(version, start, row, row + b"z")).error
+        assert not ask(cluster, key, flashback(version, start, commit_ts, row, row + b"z")).error
+        ask(cluster, key, kv.BatchRollbackRequest(start_version=other, keys=[locked]))
+    assert "--skip-gaps" in fails(cluster, *restore(tmp_path, "latest"), "--replace")
 
 
 def test_a_batch_of_several_entries_restores_the_last_value_of_a_key(v2, tmp_path):

@@ -38,6 +38,7 @@ use serde_json::json;
 pub use changes::PointInTime;
 use changes::{Changes, Continuation};
 use checksum::Comparison;
+use period::Periods;
 pub use period::find_restore;
 pub use placement::KeyspaceMatch;
 use placement::{PlacedPiece, Placement};
@@ -255,10 +256,9 @@ impl Run<'_> {
             let files = self.pieces.iter().flat_map(|piece| piece.files.iter().copied()).collect();
             verify_files(self.archive, files, self.progress).await?;
         }
-        let started = self.cluster.timestamp().await?;
-        self.record_period(started).await?;
-        let write = Box::pin(self.write(placement, changes, record, started));
-        guarded(write, keep(PERIOD_INTERVAL, async || self.record_period(started).await)).await
+        let periods = &self.begin_period(placement).await?;
+        let write = Box::pin(self.write(placement, changes, record, periods));
+        guarded(write, keep(PERIOD_INTERVAL, async || self.extend_period(periods).await)).await
     }
 
     async fn write(
@@ -266,7 +266,7 @@ impl Run<'_> {
         placement: &Placement,
         changes: Option<Changes>,
         mut record: Record,
-        started: u64,
+        periods: &Periods,
     ) -> Result<(u64, u64)> {
         if self.options.existing_keys == ExistingKeys::Replace && record.written_ts == 0 {
             // A range that is half deleted is no base, and no run without the flag may continue in it.
@@ -294,10 +294,14 @@ impl Run<'_> {
             self.save(&current).await
         };
         save().await?;
+        if changes.is_some() {
+            // Stores date an `UnsafeDestroyRange` by the second. The next run must find any that follows a write of this one.
+            executor::sleep(Duration::from_millis(1000 - base::TimeStamp(stamps[2]).millis() % 1000)).await;
+        }
         let load = async {
             self.pause().await?;
             let verified = Box::pin(self.load(changes, stamps, &record, &save)).await?;
-            self.record_period(started).await?;
+            self.extend_period(periods).await?;
             let has_keys = self.cluster.has_keys(&self.scope, Depth::AnyKey).await?;
             record.borrow_mut().was_left_empty = !has_keys;
             Ok((verified, record.borrow().replayed_keys))

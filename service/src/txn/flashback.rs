@@ -15,17 +15,22 @@
 //! flashback. A removed version looks like a key that did not exist, so each batch is checked against the GC horizon.
 //! A flashback that fails this check can never finish, and opens the region again.
 
+use std::sync::Arc;
+
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::txn::TimeStamp;
 use mvcc::txn::command::Flashback;
 use proto::kvrpcpb::{self as kv, Context};
+use proto::metapb::Region;
 use shard::import::{OpenGap, checkpoint_log};
 use shard::{InjectedBug, RegionRead};
 
 use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
+
+const KNOWN_FLASHBACKS_MAX: usize = 1024;
 
 /// The data that a flashback needs: an encoded range at a timestamp.
 struct Source {
@@ -40,7 +45,7 @@ impl Source {
         Source { version: TimeStamp(version), lower: lower.to_vec(), upper: upper.to_vec() }
     }
 
-    fn within<'a>(&'a self, region: &'a proto::metapb::Region) -> (&'a [u8], &'a [u8]) {
+    fn within<'a>(&'a self, region: &'a Region) -> (&'a [u8], &'a [u8]) {
         let ends = [&self.upper[..], &region.end_key[..]].into_iter().filter(|end| !end.is_empty());
         (self.lower.as_slice().max(&region.start_key[..]), ends.min().unwrap_or_default())
     }
@@ -72,7 +77,15 @@ impl Request {
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
             source.check(&read)?;
         }
+        let is_repeated = self.closed_region(&context, start_ts)?.is_some();
         shard::admin::prepare_flashback(&*self.shard(&context)?, &context, start_ts).await?;
+        if !is_repeated {
+            let known = &mut *self.service.flashback_max_ts.borrow_mut();
+            if known.len() >= KNOWN_FLASHBACKS_MAX {
+                known.pop_first();
+            }
+            known.insert(start_ts, self.service.concurrency.max_ts());
+        }
         self.run_flashback(&context, start_ts, &source, work).await?;
         Ok(kv::PrepareFlashbackToVersionResponse::default())
     }
@@ -92,18 +105,19 @@ impl Request {
         service.concurrency.update_max_ts(commit_ts);
         let region = RegionId(context.region_id);
         let position = || service.log_follower().map(|log| log.position(region));
-        let closed = self
-            .shard(&context)?
-            .region_by_id(region)
-            .filter(|region| region.is_in_flashback && region.flashback_start_ts == start_ts.0);
-        let Some(((subscriptions, _), closed)) =
-            position().filter(|(_, resolved)| *resolved >= commit_ts.0).zip(closed)
-        else {
+        let Some(((subscriptions, resolved), closed)) = position().zip(self.closed_region(&context, start_ts)?) else {
             return self.commit_flashback(&context, start_ts, &source, work).await;
         };
-        // The timestamp was fetched before the preparation. Only the present subscriptions can log versions below their
-        // checkpoint, so there is a gap until they have. It stays for the backups that were read in between.
+        // If the timestamp was fetched before the preparation, a backup that was read in between has a gap.
         let range = <[_; 2]>::from(source.within(&closed)).map(Bytes::copy_from_slice);
+        if resolved < commit_ts.0 {
+            if service.flashback_max_ts.borrow().get(&start_ts).is_some_and(|max_ts| *max_ts >= commit_ts) {
+                let gap = Box::pin(OpenGap::new(&service.host, range.into())).await?;
+                Box::pin(gap.close_as_logged_at(commit_ts.0)).await;
+            }
+            return self.commit_flashback(&context, start_ts, &source, work).await;
+        }
+        // Only the present subscriptions can log versions below their checkpoint, so all backups have a gap until then.
         let gap = Box::pin(OpenGap::new(&service.host, range.clone().into())).await?;
         let result = Box::pin(self.commit_flashback(&context, start_ts, &source, work)).await;
         let is_logged = result.is_ok()
@@ -114,6 +128,12 @@ impl Request {
             false => Box::pin(gap.close(true)).await,
         }
         result
+    }
+
+    /// Returns the region if this flashback has closed it.
+    fn closed_region(&self, context: &Context, start_ts: TimeStamp) -> Outcome<Option<Arc<Region>>> {
+        let region = self.shard(context)?.region_by_id(RegionId(context.region_id));
+        Ok(region.filter(|region| region.is_in_flashback && region.flashback_start_ts == start_ts.0))
     }
 
     async fn commit_flashback(
