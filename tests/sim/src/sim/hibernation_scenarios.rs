@@ -19,7 +19,12 @@ pub(super) const SETTLE: Duration = Duration::from_secs(5);
 impl Cluster {
     /// Returns the sum of the shard metric `name` over the running nodes.
     pub(super) fn shard_metric(&self, name: &str) -> u64 {
-        let prefix = format!("basalt_shard_{name}{{");
+        self.labelled_metric(&format!("basalt_shard_{name}"))
+    }
+
+    /// Returns the sum of a metric over its labels and the running nodes.
+    pub(super) fn labelled_metric(&self, name: &str) -> u64 {
+        let prefix = format!("{name}{{");
         let running = self.nodes.iter().filter(|node| self.sim.running(node.sim));
         let read = |address: String| {
             // A pause of the node may outlast the other faults.

@@ -36,6 +36,11 @@ impl Cluster {
         if may_write && may_corrupt && !self.plan.has(Feature::MessageFaults) && self.has_three_voters_everywhere() {
             base::rare::reached("repair behind a disk backlog");
             let node = self.draw_node();
+            // The snapshots of deposed leaders would count as wasted by the next repair.
+            self.run_until_ok(LIMIT, |_| match self.labelled_metric("tikv_raftstore_snapshot_traffic_total") {
+                0 => Ok(()),
+                count => Err(format!("{count} regions still receive a snapshot")),
+            });
             self.corrupt_behind_backlog(node, Duration::from_secs(30));
             self.wait_until_work_ends();
         }
