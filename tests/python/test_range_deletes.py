@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from client.backups import ask, fails, raw_read, raw_write, read, succeeds, write
-from client.calls import batch_rollback, commit, prewrite, put
+from client.calls import batch_rollback, commit, get, prewrite, put
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import kv, pdpb
@@ -222,3 +222,14 @@ def test_gc_removes_only_the_records_below_the_safe_point_and_leaves_a_mark(star
 
         wait_for("a mark for all keys", has_mark)
         assert deleted(watch(cluster, safe_point, "--txn")) == [("c", "d")]
+
+
+def test_a_read_ahead_of_pd_refuses_only_a_range_delete_that_is_followed(start, tmp_path):
+    with start("trim-ahead") as cluster:
+        write(cluster, {b"key": b"1"})
+        ask(cluster, b"key", get(b"key", cluster.timestamps(1) + (55_000 << 18)))
+        request = kv.DeleteRangeRequest(start_key=b"k", end_key=b"l")
+        assert cluster.client(b"k").ask(request) == kv.DeleteRangeResponse()
+        assert read(cluster, b"k") == {}
+        succeeds(cluster, "backup", "log", "start", "-s", tmp_path)
+        assert cluster.client(b"k").ask(request).region_error.HasField("server_is_busy")

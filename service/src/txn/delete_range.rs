@@ -72,16 +72,21 @@ async fn delete(
 }
 
 /// Returns a timestamp of PD above those that this core has calculated for commits, and below its later ones.
+///
+/// A client may have raised `max_ts` further ahead of PD than a request can wait. Only a subscriber can have seen the
+/// commits up there that the delete removes, so without one any fresh timestamp will do.
 async fn timestamp(service: &TikvService) -> Result<TimeStamp, RegionError> {
     let (calculated, deadline) = (service.concurrency.max_ts().0 + 1, executor::now() + PD_TIMEOUT);
     loop {
         let left = deadline.since(executor::now());
         // PD's next timestamp may be that of a commit, as the successor of its start.
         let fresh = service.concurrency.clock.fetch_last_of(2, &service.host, left).await.map_err(busy)?;
-        if fresh.0 > calculated {
+        let lead = Duration::from_millis(TimeStamp(calculated).millis().saturating_sub(fresh.millis()));
+        let has_subscriber = service.log_follower().is_some() || service.cdc.subscriptions.get() > 0;
+        if fresh.0 > calculated || (lead > PD_TIMEOUT / 2 && !has_subscriber) {
             service.concurrency.update_max_ts(fresh);
             return Ok(fresh);
         }
-        executor::sleep(Duration::from_millis(TimeStamp(calculated).millis() - fresh.millis()).min(left)).await;
+        executor::sleep(lead.min(left)).await;
     }
 }
