@@ -68,7 +68,9 @@ pub enum Error {
     Unlogged(String),
     #[error("this is a backup of TiDB's tables; restore it with `br restore full`, `db` or `table`")]
     Tables,
-    #[error("the range {0} is not empty; delete its keys, or give --allow-non-empty to overwrite them")]
+    #[error(
+        "the range {0} is not empty; give --replace to delete its keys first, or --allow-non-empty to overwrite them"
+    )]
     NotEmpty(String),
     #[error(
         "the range {0} is not empty, so it would not equal the moment; restore into another cluster, or give --replace \

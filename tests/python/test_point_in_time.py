@@ -33,6 +33,7 @@ from test_log_backup import (
     logging,
     restore,
 )
+from test_three_nodes import transfer
 
 
 @pytest.fixture(scope="module")
@@ -170,7 +171,7 @@ def test_a_flashback_below_the_checkpoint_is_logged(cluster, key, tmp_path):
         assert not ask(cluster, key, prepare_flashback(version, start, key, key + b"z")).error
         assert not ask(cluster, key, flashback(version, start, commit_ts, key, key + b"z")).error
     write(cluster, {key: None})
-    assert "--skip-gaps" in fails(cluster, *restore(tmp_path, "latest", "between"))
+    assert "a full backup from before" in fails(cluster, *restore(tmp_path, "latest", "between"))
     succeeds(cluster, *restore(tmp_path, "latest"))
     assert read(cluster, key) == {key: b"right"}
 
@@ -188,6 +189,41 @@ def test_a_backup_that_an_early_flashback_outdates_is_refused_while_the_log_lags
         assert not ask(cluster, key, flashback(version, start, commit_ts, row, row + b"z")).error
         ask(cluster, key, kv.BatchRollbackRequest(start_version=other, keys=[locked]))
     assert "--skip-gaps" in fails(cluster, *restore(tmp_path, "latest"), "--replace")
+
+
+def test_an_early_flashback_leaves_its_gap_at_a_new_leader(start, key, tmp_path):
+    row, locked = key + b"a", key + b"locked"
+    with start("moments-three", nodes=3) as cluster:
+        wait_for("three voters", lambda: [peer.role for peer in cluster.place(key).region.peers] == [0] * 3)
+        with logging(cluster, tmp_path):
+            version = cluster.timestamps(1)
+            write(cluster, {row: b"mistake"})
+            other = cluster.timestamps(1)
+            assert not ask(cluster, key, prewrite(other, put(locked), lock_ttl=10**8)).errors
+            start_ts, commit_ts = cluster.timestamps(1), cluster.timestamps(1)
+            back_up(cluster, tmp_path, row)
+            assert not ask(cluster, key, prepare_flashback(version, start_ts, row, row + b"z")).error
+            place = cluster.place(key)
+            to = next(peer for peer in place.region.peers if peer != place.leader)
+            transfer(cluster, place.region.id, to)
+            wait_for("the new leader", lambda: cluster.place(key).leader == to)
+            assert not ask(cluster, key, flashback(version, start_ts, commit_ts, row, row + b"z")).error
+            ask(cluster, key, kv.BatchRollbackRequest(start_version=other, keys=[locked]))
+        assert "--skip-gaps" in fails(cluster, *restore(tmp_path, "latest"), "--replace")
+
+
+def test_an_incremental_backup_that_lacks_a_flashback_gets_it_from_the_log(cluster, key, tmp_path):
+    write(cluster, {key: b"right"})
+    with logging(cluster, tmp_path):
+        version = back_up(cluster, tmp_path, key)
+        write(cluster, {key: b"mistake"})
+        start, commit_ts = cluster.timestamps(1), logged_moment(cluster)
+        succeeds(cluster, "backup", "-s", tmp_path / "part", "--since-ts", version, *within(key))
+        assert not ask(cluster, key, prepare_flashback(version, start, key, key + b"z")).error
+        assert not ask(cluster, key, flashback(version, start, commit_ts, key, key + b"z")).error
+    succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
+    succeeds(cluster, *restore(tmp_path, "latest", "part"))
+    assert read(cluster, key) == {key: b"right"}
 
 
 def test_a_batch_of_several_entries_restores_the_last_value_of_a_key(v2, tmp_path):

@@ -39,6 +39,10 @@ pub async fn verify(
         let manifest = Manifest::load(backup).await?;
         let scope = manifest::scope_of(&manifest.meta)?;
         window = Window::of(log, &manifest)?.after_chain(manifest.meta.start_version)?;
+        if manifest.meta.start_version != 0 {
+            progress
+                .note("note: this takes the backup before it for a full one; if it is not, verify the full backup too");
+        }
         let wanted = scope.readable_parts(&scope.range);
         ranges.extend(logged.flat_map(|range| wanted.iter().filter_map(move |part| part.intersect(&range))));
         let names: Vec<String> = ranges.iter().map(KeyRange::to_string).collect();

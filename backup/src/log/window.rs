@@ -58,17 +58,25 @@ impl<'a> Window<'a> {
         Err(Error::Invalid(refusal))
     }
 
-    /// Allows for incremental backups since `chain_start`, if it is not 0. They lack range deletes, so the replay must
-    /// then begin there.
+    /// Allows for incremental backups since `chain_start`, if it is not 0. They lack range deletes, and may lack a change
+    /// that was logged at a past timestamp. The replay must then begin there.
     pub(crate) fn after_chain(self, chain_start: u64) -> Result<Window<'a>> {
         let full_ts = if chain_start == 0 { self.since } else { chain_start };
-        let since = if self.log.index.last_range_delete() > full_ts { full_ts } else { self.since };
+        let index = &self.log.index;
+        let is_backdated = |gap: &Gap| gap.finished > full_ts && (gap.logged_at > full_ts || gap.is_summary());
+        let has_backdated = index.since <= full_ts && index.gaps.iter().any(is_backdated);
+        let since = if has_backdated || index.last_range_delete() > full_ts { full_ts } else { self.since };
         if since < self.log.index.since {
             let start = Moment(self.log.index.since);
             let why = "incremental backups lack range deletes, and the log may lack those since the full backup";
             return Err(Error::Invalid(format!("{why}; use a full backup from after {start}")));
         }
         Ok(Window { since, full_ts, ..self })
+    }
+
+    /// Returns whether the log lacks a part of the time since the full backup.
+    pub(crate) fn starts_before_log(&self) -> bool {
+        self.full_ts < self.log.index.since
     }
 
     /// Returns how far the log must be intact for any moment, to show the range deletes during the backup.
@@ -157,6 +165,12 @@ impl<'a> Window<'a> {
             .map(|one| if let Cause::Gap { finished, .. } = one.cause { finished.0 } else { one.until });
         let end = Moment(ends.max().unwrap_or(0));
         let later = match first.cause {
+            Cause::Gap { started, .. }
+                if let Some(gap) =
+                    self.log.index.gaps.iter().find(|gap| gap.started == started.0 && gap.logged_at > 0) =>
+            {
+                format!("use a full backup from before {} or after {end}", Moment(gap.logged_at))
+            }
             Cause::Gap { .. } => format!("use a full backup from after {end}"),
             Cause::EarlyDelete(_) => format!("restore to {end} or later"),
             Cause::DeleteDuringBackup(_) => format!("use an earlier backup, restore to {end} or later"),

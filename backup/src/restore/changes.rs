@@ -116,6 +116,11 @@ impl<'a> Continuation<'a> {
             source.readable_parts(&placement.selected),
         );
         ranges.iter().try_for_each(|range| self.check_logged(range))?;
+        if window.starts_before_log() {
+            progress.note(
+                "warning: the log begins after the full backup; range deletes and flashbacks in between may be missing",
+            );
+        }
         let admit = |found: Vec<Obstacle>| {
             if self.point.skips_gaps { Ok(found) } else { window.refuse(&found).map(|()| found) }
         };

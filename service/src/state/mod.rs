@@ -80,8 +80,8 @@ pub struct TikvService {
     /// One latch per region; see `raw::order`.
     pub(crate) write_turns: Rc<Latches>,
     pub(crate) fences: fences::Fences,
-    /// For the latest flashbacks, by `start_ts`: `max_ts` when one of their regions was last closed.
-    pub(crate) flashback_max_ts: RefCell<BTreeMap<TimeStamp, TimeStamp>>,
+    /// By a flashback's `start_ts` and region: a timestamp from after the region was closed.
+    pub(crate) flashback_closures: RefCell<BTreeMap<(TimeStamp, base::RegionId), TimeStamp>>,
     pub(crate) log_follower: RefCell<Option<std::rc::Weak<dyn log_follower::LogFollower>>>,
     pub(crate) response_quota: ResponseQuota,
     pub(crate) result_bytes_max: u64,
@@ -111,7 +111,7 @@ impl TikvService {
             causal_ts: Rc::default(),
             write_turns: Rc::default(),
             fences: fences::Fences::default(),
-            flashback_max_ts: RefCell::default(),
+            flashback_closures: RefCell::default(),
             log_follower: RefCell::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
             result_bytes_max: config.result_bytes_max,

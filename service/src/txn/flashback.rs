@@ -16,6 +16,7 @@
 //! A flashback that fails this check can never finish, and opens the region again.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
@@ -30,7 +31,9 @@ use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
 
-const KNOWN_FLASHBACKS_MAX: usize = 1024;
+/// Bounds the records of regions that left this core while they were closed.
+const CLOSURES_MAX: usize = 1 << 16;
+const CLOSURE_TS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data that a flashback needs: an encoded range at a timestamp.
 struct Source {
@@ -77,15 +80,12 @@ impl Request {
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
             source.check(&read)?;
         }
-        let is_repeated = self.closed_region(&context, start_ts)?.is_some();
-        shard::admin::prepare_flashback(&*self.shard(&context)?, &context, start_ts).await?;
-        if !is_repeated {
-            let known = &mut *self.service.flashback_max_ts.borrow_mut();
-            if known.len() >= KNOWN_FLASHBACKS_MAX {
-                known.pop_first();
-            }
-            known.insert(start_ts, self.service.concurrency.max_ts());
+        let closure = (start_ts, RegionId(context.region_id));
+        if self.closed_region(&context, start_ts)?.is_none() {
+            self.service.flashback_closures.borrow_mut().remove(&closure);
         }
+        shard::admin::prepare_flashback(&*self.shard(&context)?, &context, start_ts).await?;
+        self.record_closure(closure).await;
         self.run_flashback(&context, start_ts, &source, work).await?;
         Ok(kv::PrepareFlashbackToVersionResponse::default())
     }
@@ -111,7 +111,8 @@ impl Request {
         // If the timestamp was fetched before the preparation, a backup that was read in between has a gap.
         let range = <[_; 2]>::from(source.within(&closed)).map(Bytes::copy_from_slice);
         if resolved < commit_ts.0 {
-            if service.flashback_max_ts.borrow().get(&start_ts).is_some_and(|max_ts| *max_ts >= commit_ts) {
+            // A core that has not prepared the region cannot rule that out.
+            if service.flashback_closures.borrow().get(&(start_ts, region)).is_none_or(|closed| *closed >= commit_ts) {
                 let gap = Box::pin(OpenGap::new(&service.host, range.into())).await?;
                 Box::pin(gap.close_as_logged_at(commit_ts.0)).await;
             }
@@ -130,6 +131,20 @@ impl Request {
         result
     }
 
+    /// Records a timestamp above those of all backups that have read the closed region, if a log backup runs.
+    async fn record_closure(&self, closure: (TimeStamp, RegionId)) {
+        let service = &self.service;
+        if service.log_follower().is_some()
+            && let Ok(now) = service.concurrency.clock.fetch(&service.host, CLOSURE_TS_TIMEOUT).await
+        {
+            let known = &mut *service.flashback_closures.borrow_mut();
+            if known.len() >= CLOSURES_MAX {
+                known.pop_first();
+            }
+            known.entry(closure).or_insert(now);
+        }
+    }
+
     /// Returns the region if this flashback has closed it.
     fn closed_region(&self, context: &Context, start_ts: TimeStamp) -> Outcome<Option<Arc<Region>>> {
         let region = self.shard(context)?.region_by_id(RegionId(context.region_id));
@@ -145,6 +160,7 @@ impl Request {
     ) -> Outcome<kv::FlashbackToVersionResponse> {
         self.run_flashback(context, start_ts, source, work).await?;
         shard::admin::finish_flashback(&*self.shard(context)?, context, start_ts).await?;
+        self.service.flashback_closures.borrow_mut().remove(&(start_ts, RegionId(context.region_id)));
         Ok(kv::FlashbackToVersionResponse::default())
     }
 
