@@ -150,10 +150,11 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
                 reply.send(());
             });
         }
-        ShardMessage::DestroyRange { start, end, reply } => {
+        ShardMessage::DestroyRange { start, end, ts, reply } => {
+            let ts = ts.unwrap_or_else(|| service.ts_above_stored());
             let (node, host) = (node.clone(), host.clone());
             executor::spawn_local(Class::Background, async move {
-                if record_destruction(&node, &host, &start, &end).await {
+                if record_destruction(&node, &host, (&start, &end), ts).await {
                     admin::start_destroy_range(&host, start, end, reply);
                 }
             });

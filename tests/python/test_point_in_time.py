@@ -20,6 +20,7 @@ from client.backups import (
 from client.calls import flashback, pessimistic_lock, prepare_flashback, prewrite, put, scan_lock
 from client.ctl import Ctl
 from client.patience import wait_for
+from client.process import stopped
 from client.protos import kv
 from test_log_backup import (
     AT_MOMENT,
@@ -128,8 +129,6 @@ def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, t
         write(cluster, pairs)
     assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"), "--allow-non-empty")
     succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
-    # Stores record destructions by the second, which only a restore with a log allows for.
-    time.sleep(1)
     meddle(key)
     assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"))
     with running(cluster, *restore(tmp_path, "latest"), "--replace", "--rate-limit=512KiB") as process:
@@ -224,6 +223,20 @@ def test_an_incremental_backup_that_lacks_a_flashback_gets_it_from_the_log(clust
     succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
     succeeds(cluster, *restore(tmp_path, "latest", "part"))
     assert read(cluster, key) == {key: b"right"}
+
+
+@pytest.mark.parametrize("has_pd", [True, False])
+def test_a_destruction_is_noticed_on_a_node_whose_clock_is_behind_pd(start, key, tmp_path, has_pd):
+    with start(f"moments-behind-{has_pd}") as cluster:
+        write(cluster, {key: b"old", key + b"kept": b"old"})
+        with logging(cluster, tmp_path):
+            since = back_up(cluster, tmp_path, key)
+            succeeds(cluster, "backup", "-s", tmp_path / "part", "--since-ts", since, *within(key))
+        cluster.http("admin/reset-ts", {"tso": str(int(time.time() + 7200) * 1000 << 18)})
+        succeeds(cluster, "restore", "-s", tmp_path / "txn", "--replace")
+        with stopped(*[] if has_pd else [cluster.pd_pid]):
+            assert not cluster.stores[0].ask(kv.UnsafeDestroyRangeRequest(start_key=key, end_key=key + b"\0")).error
+        assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"))
 
 
 def test_a_batch_of_several_entries_restores_the_last_value_of_a_key(v2, tmp_path):

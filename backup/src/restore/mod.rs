@@ -294,10 +294,6 @@ impl Run<'_> {
             self.save(&current).await
         };
         save().await?;
-        if changes.is_some() {
-            // Stores date an `UnsafeDestroyRange` by the second. The next run must find any that follows a write of this one.
-            executor::sleep(Duration::from_millis(1000 - base::TimeStamp(stamps[2]).millis() % 1000)).await;
-        }
         let load = async {
             self.pause().await?;
             let verified = Box::pin(self.load(changes, stamps, &record, &save)).await?;

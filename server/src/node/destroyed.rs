@@ -56,7 +56,7 @@ impl Ranges {
     fn covers(&self, new: &Range) -> bool {
         let at = self.ranges.partition_point(|old| (&old.start_key, &old.end_key) < (&new.start_key, &new.end_key));
         self.ranges.iter().skip(at.saturating_sub(1)).take(2).any(|old| {
-            let is_as_recent = new.destroyed_at_s <= old.destroyed_at_s;
+            let is_as_recent = new.destroyed_at_s <= old.destroyed_at_s && new.ts() <= old.ts();
             is_as_recent && old.start_key <= new.start_key && new.end_key <= old.end_key
         })
     }
@@ -77,6 +77,7 @@ impl Ranges {
         for (at, right) in std::mem::take(&mut self.ranges).into_iter().enumerate() {
             match self.ranges.last_mut().filter(|left| merges(at, left, &right)) {
                 Some(left) => {
+                    left.destroyed_ts = left.ts().max(right.ts());
                     left.end_key = right.end_key.max(std::mem::take(&mut left.end_key));
                     left.destroyed_at_s = left.destroyed_at_s.max(right.destroyed_at_s);
                 }
@@ -144,9 +145,14 @@ async fn with_ranges<T: Send + 'static>(
 }
 
 /// Records that the encoded range `[start, end)` is about to be destroyed. Returns `false` if the node is stopping.
-pub(crate) async fn record_destruction(node: &Arc<Node>, host: &CoreHost, start: &Bytes, end: &Bytes) -> bool {
+pub(crate) async fn record_destruction(
+    node: &Arc<Node>,
+    host: &CoreHost,
+    (start, end): (&Bytes, &Bytes),
+    destroyed_ts: u64,
+) -> bool {
     let destroyed_at_s = executor::unix_time().seconds();
-    let range = Range { start_key: shard::hex(start), end_key: shard::hex(end), destroyed_at_s };
+    let range = Range { start_key: shard::hex(start), end_key: shard::hex(end), destroyed_at_s, destroyed_ts };
     record_ranges(node, host, vec![range]).await
 }
 
@@ -204,7 +210,7 @@ mod tests {
         let range = |start: usize, end: usize| Range {
             start_key: format!("{start:04X}"),
             end_key: format!("{end:04X}"),
-            destroyed_at_s: 0,
+            ..Range::default()
         };
         let mut all = Ranges { ranges: (0..RANGES_MAX).map(|at| range(2 * at, 2 * at + 1)).collect(), is_saved: true };
         all.ranges[5] = range(10, 12);
@@ -222,5 +228,14 @@ mod tests {
         let mut all = Ranges { ranges: vec![Range { destroyed_at_s: u64::MAX, ..Range::default() }], is_saved: true };
         all.forget_old(100);
         assert_eq!((all.ranges[0].destroyed_at_s, all.is_saved), (100, false));
+    }
+
+    #[test]
+    fn a_second_request_within_a_second_raises_the_stored_timestamp() {
+        let stored = br#"{"format":1,"state":[{"start_key":"62","end_key":"6D","destroyed_at_s":1,"destroyed_ts":7}]}"#;
+        let mut all = Ranges { ranges: state_file::parse(stored).expect("ranges"), is_saved: true };
+        assert_eq!(all.ranges[0].ts(), 7);
+        all.add(vec![Range { destroyed_ts: 8, ..all.ranges[0].clone() }]);
+        assert_eq!((all.ranges.len(), all.ranges[0].ts(), all.is_saved), (1, 8, false));
     }
 }

@@ -127,10 +127,7 @@ impl<'a> Subscription<'a> {
         let (mut position, intact_until) = (self.checkpoint.0, Some(self.checkpoint.0));
         let (Selection { start, end, is_log, extras, .. }, node) =
             (self.feed.selection.clone(), &self.endpoint.service.host.node);
-        if extras.imports
-            && !is_log
-            && node.resources.destroyed_ranges.has_any_after(&start, &end, self.checkpoint.millis() / 1000)
-        {
+        if extras.imports && !is_log && node.resources.destroyed_ranges.has_any_after(&start, &end, self.checkpoint.0) {
             let rows = vec![RangeDelete { start, end, ts: position + 1, intact_until, is_unknown: false }.to_row()];
             self.send(Ok(Output::new(&*self.feed.subscriber, Rows { rows, ..Rows::default() })))?;
         }

@@ -20,6 +20,7 @@ use proto::rpc::{CallContext, LocalFuture, RawInbound, RawOutbound, Service, Sha
 use crate::dispatch::authorize::Verdict;
 use crate::dispatch::router::parse_header;
 use crate::raft;
+use crate::state::pd_clock::SHORT_PD_TIMEOUT;
 use crate::state::waiter_manager::{self};
 use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::command;
@@ -39,9 +40,11 @@ impl TikvService {
         if start >= end {
             return Ok(());
         }
+        // A restore must notice a destruction that follows it. But this frees space, so it also runs without PD.
+        let ts = self.concurrency.clock.fetch(&self.host, SHORT_PD_TIMEOUT).await.ok().map(|ts| ts.0);
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
         Box::pin(shard::import::checkpoint_log(&self.host, (start.clone(), end.clone()))).await;
-        let destroy = Box::pin(shard::admin::destroy_on_node(&self.host, start.clone(), end.clone()));
+        let destroy = Box::pin(shard::admin::destroy_on_node(&self.host, start.clone(), end.clone(), ts));
         shard::import::unlogged(&self.host, (start, end), destroy, |_| true).await.map_err(|error| error.to_string())
     }
 

@@ -197,6 +197,11 @@ impl ConcurrencyManager {
 }
 
 impl TikvService {
+    /// Returns a timestamp above all that this core has stored, without asking PD.
+    pub fn ts_above_stored(&self) -> u64 {
+        self.concurrency.clock.above_stored().0
+    }
+
     /// Makes this core give the leadership of `region` away, unless PD sends a timestamp soon.
     pub fn require_pd(&self, region: RegionId) {
         let is_leader = self.host.local(region).is_ok_and(|shard| shard.is_leader(region));

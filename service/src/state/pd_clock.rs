@@ -73,6 +73,13 @@ impl PdClock {
         self.is_within(ts, DRIFT_MS_MAX)
     }
 
+    /// Returns a timestamp above all that have passed [`check_stored`](Self::check_stored).
+    pub(crate) fn above_stored(&self) -> TimeStamp {
+        let estimate =
+            self.newest.get().map(|(newest, at)| newest.millis() + executor::now().since(at).as_millis() as u64);
+        TimeStamp::from_millis(estimate.unwrap_or(0).max(executor::unix_time().millis()) + DRIFT_MS_MAX + 1)
+    }
+
     /// Returns whether PD has reached `ts`, by the estimate of its clock.
     pub(crate) fn seems_reached(&self, ts: TimeStamp) -> bool {
         self.is_within(ts, ESTIMATE_LAG_MS_MAX)

@@ -16,7 +16,6 @@
 //! A flashback that fails this check can never finish, and opens the region again.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
@@ -29,11 +28,11 @@ use shard::{InjectedBug, RegionRead};
 
 use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
+use crate::state::pd_clock::SHORT_PD_TIMEOUT;
 use crate::types::response::{CommandError, Outcome};
 
 /// Bounds the records of regions that left this core while they were closed.
 const CLOSURES_MAX: usize = 1 << 16;
-const CLOSURE_TS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The data that a flashback needs: an encoded range at a timestamp.
 struct Source {
@@ -135,7 +134,7 @@ impl Request {
     async fn record_closure(&self, closure: (TimeStamp, RegionId)) {
         let service = &self.service;
         if service.log_follower().is_some()
-            && let Ok(now) = service.concurrency.clock.fetch(&service.host, CLOSURE_TS_TIMEOUT).await
+            && let Ok(now) = service.concurrency.clock.fetch(&service.host, SHORT_PD_TIMEOUT).await
         {
             let known = &mut *service.flashback_closures.borrow_mut();
             if known.len() >= CLOSURES_MAX {

@@ -26,11 +26,11 @@ use crate::types::{RegionError, TaskError};
 /// The longest wait for the Raft loop, which may itself wait for the space that the destruction frees.
 const RAFT_LOOP_WAIT: Duration = Duration::from_millis(100);
 
-/// Durably deletes the encoded range `[start, end)` from all shards of the node.
+/// Durably deletes the encoded range `[start, end)` from all shards of the node, which records it with `ts`.
 ///
 /// # Errors
 /// If the node is closing or an engine fails. Part of the range may then be deleted.
-pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Result<(), TaskError> {
+pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes, ts: Option<u64>) -> Result<(), TaskError> {
     // Stop the range's migrations first. One could carry data from a shard that still has it to one that is done.
     let stop_migrations = |core: usize| {
         let (start, end) = (start.clone(), end.clone());
@@ -41,7 +41,7 @@ pub async fn destroy_on_node(host: &CoreHost, start: Bytes, end: Bytes) -> Resul
     };
     let stopped = join_all((0..host.node.mailboxes.len()).map(stop_migrations)).await;
     let _stopped = stopped.into_iter().collect::<Option<Vec<_>>>().ok_or(RegionError::Closing)?;
-    let message = |reply| ShardMessage::DestroyRange { start: start.clone(), end: end.clone(), reply };
+    let message = |reply| ShardMessage::DestroyRange { start: start.clone(), end: end.clone(), ts, reply };
     host.request_all(message).await.ok_or(RegionError::Closing)?.into_iter().collect()
 }
 

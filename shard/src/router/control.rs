@@ -136,7 +136,8 @@ pub enum ShardMessage {
     /// Destroys a stale peer. Replies even if that fails.
     DestroyPeer { shard: ShardId, region: RegionId, peer: PeerId, reply: Reply<()> },
     /// Durably deletes `[start, end)`. The keys have no `z` prefix, and `end` is not empty.
-    DestroyRange { start: Bytes, end: Bytes, reply: Reply<Result<(), TaskError>> },
+    /// `ts` is a fresh timestamp, unless PD is unavailable.
+    DestroyRange { start: Bytes, end: Bytes, ts: Option<u64>, reply: Reply<Result<(), TaskError>> },
     /// Records the destroyed ranges that a Raft snapshot has carried.
     RecordDestroyed { ranges: Vec<DestroyedRange>, reply: Reply<()> },
     /// New GC safe points.

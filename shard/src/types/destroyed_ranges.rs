@@ -16,9 +16,22 @@ pub struct DestroyedRange {
     /// The Unix time of the last request.
     #[prost(uint64, tag = "3")]
     pub destroyed_at_s: u64,
+    /// A timestamp above all that PD had allocated before the last request; 0 in a record of release 0.3.0.
+    #[prost(uint64, tag = "4")]
+    #[serde(default)]
+    pub destroyed_ts: u64,
 }
 
 impl DestroyedRange {
+    /// Returns `destroyed_ts`, or else an estimate by the node's clock.
+    pub fn ts(&self) -> u64 {
+        if self.destroyed_ts > 0 {
+            self.destroyed_ts
+        } else {
+            self.destroyed_at_s.saturating_mul(1000 << base::LOGICAL_BITS)
+        }
+    }
+
     /// Returns whether the range overlaps `[start, end)`, given in hexadecimal.
     pub fn overlaps(&self, start: &str, end: &str) -> bool {
         base::keys::overlaps(self.start_key.as_bytes(), self.end_key.as_bytes(), start.as_bytes(), end.as_bytes())
@@ -50,11 +63,11 @@ impl DestroyedRanges {
             .any(|range| range.start_key <= key && key < range.end_key)
     }
 
-    /// Returns whether a part of the encoded range `[start, end)` is known to have been destroyed after a Unix time.
-    pub fn has_any_after(&self, start: &[u8], end: &[u8], time_s: u64) -> bool {
+    /// Returns whether a part of the encoded range `[start, end)` is known to have been destroyed after `ts`.
+    pub fn has_any_after(&self, start: &[u8], end: &[u8], ts: u64) -> bool {
         let (all, [start, end]) =
             (self.0.lock().unwrap_or_else(PoisonError::into_inner).clone(), [start, end].map(hex::encode_upper));
-        all.iter().any(|range| range.destroyed_at_s > time_s && range.overlaps(&start, &end))
+        all.iter().any(|range| range.ts() > ts && range.overlaps(&start, &end))
     }
 
     /// Returns the ranges whose data a snapshot of `region` may lack.
@@ -75,8 +88,11 @@ mod tests {
 
     #[test]
     fn a_snapshot_carries_the_overlapping_ranges_that_fit() {
-        let range =
-            |start: &str, end: &str| DestroyedRange { start_key: start.into(), end_key: end.into(), destroyed_at_s: 1 };
+        let range = |start: &str, end: &str| DestroyedRange {
+            start_key: start.into(),
+            end_key: end.into(),
+            ..Default::default()
+        };
         let all = DestroyedRanges::default();
         all.publish(&[range("61", "6A"), range("6A", &"6B".repeat(SNAPSHOT_BYTES_MAX)), range("6C", "6D")]);
         let region = metapb::Region { start_key: "j".into(), ..Default::default() };
