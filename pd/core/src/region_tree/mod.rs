@@ -22,6 +22,8 @@ pub struct RegionTree {
     by_id: OrdMap<u64, Rc<Region>>,
     /// Region ids by start key. The ranges never overlap; there may be holes.
     by_start: OrdMap<Bytes, u64>,
+    /// The XOR of the hashes of all bounds. Without holes each occurs twice, also the empty one.
+    unpaired_bounds: u64,
     buckets: OrdMap<u64, Rc<metapb::Buckets>>,
     totals: store_totals::ClusterTotals,
     limit: Option<usize>,
@@ -129,6 +131,7 @@ impl RegionTree {
             region.meta.start_key = Bytes::copy_from_slice(&region.meta.start_key);
             region.meta.end_key = Bytes::copy_from_slice(&region.meta.end_key);
             self.by_start.insert(region.meta.start_key.clone(), region.meta.id);
+            self.unpaired_bounds ^= hash_bounds(&region);
         } else if let Some(known) = &known {
             region.meta.clone_from(&known.meta);
         }
@@ -138,6 +141,11 @@ impl RegionTree {
         }
         self.by_id.insert(region.meta.id, Rc::new(region));
         Ok(RegionUpdate { changed, overlapped, leaves_hole })
+    }
+
+    /// Returns whether some keys have no region, in constant time. It misses holes with a chance of one in 2^64.
+    pub fn has_holes(&self) -> bool {
+        self.is_empty() || self.unpaired_bounds != 0
     }
 
     /// Removes a region. Returns false if it was not known.
@@ -163,6 +171,7 @@ impl RegionTree {
             && self.by_start.get(&region.meta.start_key) == Some(&id)
         {
             self.by_start.remove(&region.meta.start_key);
+            self.unpaired_bounds ^= hash_bounds(region);
         }
     }
 
@@ -182,4 +191,29 @@ impl RegionTree {
 
 fn stale(given: &Region, known: &Region) -> UpdateError {
     UpdateError::Stale { given: given.describe(), known: known.describe() }
+}
+
+fn hash_bounds(region: &Region) -> u64 {
+    base::hash::fold_bytes(0, &region.meta.start_key) ^ base::hash::fold_bytes(0, &region.meta.end_key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn holes_are_known_after_any_updates() {
+        let (mut tree, mut prng, mut seen) = (RegionTree::default(), base::Prng::new(1), [false; 2]);
+        let bounds = ["", "a", "b", "c", ""];
+        for _ in 0..1000 {
+            let (id, start) = (1 + prng.below(5), prng.below(4));
+            let [start_key, end_key] = [start, start + 1 + prng.below(4 - start)].map(|at| bounds[at as usize].into());
+            let meta = metapb::Region { id, start_key, end_key, ..Default::default() };
+            tree.update(Region { meta, ..Region::default() }).expect("equal epochs");
+            tree.remove(prng.below(30));
+            assert_eq!(tree.has_holes(), bounds.iter().any(|key| tree.by_key(key.as_bytes()).is_none()));
+            seen[usize::from(tree.has_holes())] = true;
+        }
+        assert_eq!(seen, [true; 2]);
+    }
 }

@@ -129,7 +129,7 @@ fn count_batch(
             Vec::from_iter(pending.filter(|store| scheduler.controller().verdicts.is_kept(&region.meta, *store)));
         health.add(region, wanted, &kept, connected, now_s);
         let end = &region.meta.end_key;
-        health.holes += usize::from(!end.is_empty() && region_tree.by_key(end).is_none());
+        health.holes += usize::from(region_tree.has_holes() && !end.is_empty() && region_tree.by_key(end).is_none());
         for (count, (_, check)) in health.by_check.iter_mut().zip(CHECKS) {
             *count += u64::from(check(&scheduler, region, wanted));
         }
