@@ -131,7 +131,7 @@ FORBIDDEN = re.compile(
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
 OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
-PURE_CRATES = ("base", "auth", "mvcc", "cdc", "raftstore", "coprocessor", "pd/core")
+PURE_CRATES = ("base", "auth", "mvcc", "cdc", "raftstore", "coprocessor", "pd-core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
 # the Raft loop or before it starts, that replace a range themselves, or that change no data based on what they read.
 UNPLANNED = {
@@ -171,14 +171,14 @@ def check_dependencies(packages: list[dict[str, Any]]) -> Iterator[str]:
                 yield f"{name} must not import {other}; only {', '.join(sorted(OWNERS[other]))} may"
 
 
-def check_effects(root: Path) -> Iterator[str]:
-    for directory in ["src", "pd/core/src", *(f"{crate}/src" for crate in ALLOWED if crate != "executor")]:
-        for path in sorted((root / directory).rglob("*.rs")):
+def check_effects(root: Path, sources: dict[str, Path]) -> Iterator[str]:
+    for crate in sorted({"basalt", *ALLOWED} - {"executor"}):
+        for path in sorted(sources[crate].rglob("*.rs")):
             for number, code in code_lines(path):
                 place = f"{path.relative_to(root)}:{number}"
                 if FORBIDDEN.search(code) and not place.startswith(OWN_RUNTIME):
                     yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"
-                if directory.startswith(PURE_CRATES) and IMPURE.search(code):
+                if crate in PURE_CRATES and IMPURE.search(code):
                     yield f"{place}: this crate must stay pure: {code.strip()}"
 
 
@@ -256,12 +256,16 @@ def check_shard(source: Path) -> Iterator[str]:
 def main() -> int:
     metadata = json.loads(subprocess.check_output(["cargo", "metadata", "--format-version", "1", "--no-deps"]))
     root = Path(metadata["workspace_root"])
-    violations = [*check_dependencies(metadata["packages"]), *check_effects(root), *check_shard(root / "shard" / "src")]
-    for package in metadata["packages"]:
-        directory = Path(package["manifest_path"]).parent
-        violations += check_paths(directory)
-        if (directory / "src" / "lib.rs").exists():
-            violations += check_modules(package["name"], directory / "src")
+    sources = {package["name"]: Path(package["manifest_path"]).parent / "src" for package in metadata["packages"]}
+    violations = [
+        *check_dependencies(metadata["packages"]),
+        *check_effects(root, sources),
+        *check_shard(sources["shard"]),
+    ]
+    for crate, source in sources.items():
+        violations += check_paths(source.parent)
+        if (source / "lib.rs").exists():
+            violations += check_modules(crate, source)
     print(*violations, f"layering: {len(violations)} violations", sep="\n")
     return 1 if violations else 0
 
