@@ -131,7 +131,7 @@ faults:
 tiup-test:
 	scripts/tiup.sh $(if $(ROUNDS),-rounds $(ROUNDS))
 
-## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER names one of fuzz/fuzz_targets to run alone.
+## Fuzz the decoders with cargo-fuzz, for MINUTES (10) each. DECODER names one of tests/fuzz/libfuzzer/fuzz_targets to run alone.
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
@@ -209,7 +209,7 @@ backup-bench: build
 
 ## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
 scan-bench:
-	$(BUILD) --package coprocessor --example scan
+	$(BUILD) --package perf --example scan
 	$(TARGET)/release/examples/scan $(NUMBER)
 
 ## The longest poll of a core under very large requests, over ROUNDS (5).

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 scripts/deps.sh check
 
 step "format" cargo fmt --all --check
-step "format of the fuzz entry points" rustfmt --edition 2024 --check fuzz/fuzz_targets/*.rs
+step "format of the fuzz entry points" rustfmt --edition 2024 --check tests/fuzz/libfuzzer/fuzz_targets/*.rs
 step "layering" python3 scripts/layering.py
 step "features" scripts/features.sh
 step "other languages" scripts/lint.sh

@@ -13,13 +13,13 @@ usage() {
   exit 2
 }
 
-mapfile -t all < <(basename --suffix=.rs fuzz/fuzz_targets/*.rs)
+mapfile -t all < <(basename --suffix=.rs tests/fuzz/libfuzzer/fuzz_targets/*.rs)
 [[ ${1:-} =~ ^[1-9][0-9]*$ ]] || usage
 seconds=$(($1 * 60))
 shift
 [ $# -gt 0 ] || set -- "${all[@]}"
 for target; do
-  [ -f "fuzz/fuzz_targets/$target.rs" ] || usage
+  [ -f "tests/fuzz/libfuzzer/fuzz_targets/$target.rs" ] || usage
 done
 
 . scripts/lib.sh
@@ -33,8 +33,8 @@ if [ ! -x "$tool/bin/cargo-fuzz" ]; then
 fi
 
 # The targets use the workspace's versions of all dependencies. Sanitizers would need a nightly toolchain.
-cp Cargo.lock fuzz/Cargo.lock
-"$tool/bin/cargo-fuzz" build --sanitizer none --codegen-units 16 --target-dir "$output"
+cp Cargo.lock tests/fuzz/libfuzzer/Cargo.lock
+"$tool/bin/cargo-fuzz" build --fuzz-dir tests/fuzz/libfuzzer --sanitizer none --codegen-units 16 --target-dir "$output"
 programs=$output/$(rustc --print host-tuple)/release
 
 for target; do

@@ -129,7 +129,7 @@ FORBIDDEN = re.compile(
     r"thread_rng\(\)|rand::rng\(\)|\b(glommio|tokio)::"
 )
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
-OWN_RUNTIME = ("external-storage/src/threads.rs", "external-storage/src/s3/")
+OWN_RUNTIME = ("backup/external-storage/src/threads.rs", "backup/external-storage/src/s3/")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
 PURE_CRATES = ("base", "auth", "mvcc", "cdc", "raftstore", "coprocessor", "pd-core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of

@@ -1,7 +1,7 @@
 //! Fuzz targets for Basalt's own decoders.
 //!
 //! Each [`Target`] takes any bytes and must not panic, hang or allocate without bound. `make fuzz` runs them under
-//! libFuzzer, through the entry points in `fuzz/`. This crate's tests run them on their seeds and on seeded mutations.
+//! libFuzzer, through the entry points in `libfuzzer/`. This crate's tests run them on their seeds and on seeded mutations.
 
 mod allocator;
 mod blocks;
@@ -18,7 +18,7 @@ use std::path::Path;
 /// A decoder under test.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// The name of its entry point in `fuzz/`.
+    /// The name of its entry point in `libfuzzer/`.
     pub name: &'static str,
     /// Decodes the input and checks the result. Returns whether the decoder accepted the input.
     pub run: fn(&[u8]) -> bool,

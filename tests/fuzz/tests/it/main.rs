@@ -68,7 +68,7 @@ fn coprocessor_survives_mutations() {
 /// Only `make fuzz` compiles the entry points, so they must hold nothing but the call of their target.
 #[test]
 fn each_target_has_its_entry_point() {
-    let fuzz = Path::new("../../fuzz");
+    let fuzz = Path::new("libfuzzer");
     let read = |path: &str| std::fs::read_to_string(fuzz.join(path)).expect("the file exists");
     for Target { name, .. } in TARGETS {
         let path = format!("fuzz_targets/{name}.rs");

@@ -57,9 +57,10 @@ fn find_marks(path: &Path, marks: &mut BTreeSet<String>) {
 #[test]
 fn the_list_of_rare_states_matches_the_source() {
     let mut marks = BTreeSet::new();
-    find_marks(Path::new("src"), &mut marks);
-    for entry in Path::new("../..").read_dir().expect("the workspace") {
-        find_marks(&entry.expect("an entry").path().join("src"), &mut marks);
+    let manifest = std::fs::read_to_string("../../Cargo.toml").expect("the workspace");
+    let members = manifest.lines().find(|line| line.starts_with("members = ")).expect("its members");
+    for member in members.split('"').skip(1).step_by(2) {
+        find_marks(&Path::new("../..").join(member).join("src"), &mut marks);
     }
     assert_eq!(marks, RARE_STATES.iter().map(ToString::to_string).collect());
 }
