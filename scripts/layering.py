@@ -106,8 +106,8 @@ OWNERS = {
 TESTERS = {"basalt-tests", "basalt-wire", "perf", "test-certificates"}
 # The modules of the large crates. Each may import only those before it. Other crates must only be free of cycles.
 MODULE_ORDER = {
-    "shard": "staging types peer apply state locks raft router read lifecycle gc snapshot import admin migration "
-    "consistency maintenance unsafe_recovery status driver",
+    "shard": "staging types beacon shared context peer apply state locks raft router read lifecycle gc snapshot "
+    "import admin migration consistency maintenance unsafe_recovery status driver",
     "pd": "byte_size clock metrics signal slices storage config error health leader grpc console http member server",
     "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc log_backup",
     "server": "config error ident state_file node inventory encryption reserve_files coordinator disk_monitor pd gc "

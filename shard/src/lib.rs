@@ -3,9 +3,7 @@
 //! [`open`] recovers a shard, and [`Opened::start`] starts its Raft loop. [`Shard`] is the handle for reads and
 //! proposals. Other operations are functions over that handle, in the public modules.
 //!
-//! A module imports only those before it: `staging`, `types`, `peer`, `apply`, `state`, `locks`, `raft`, `router`,
-//! `read`, `lifecycle`, `gc`, `snapshot`, `import`, `admin`, `migration`, `consistency`, `maintenance`,
-//! `unsafe_recovery`, `status`, `driver`.
+//! ARCHITECTURE.md lists the modules in the order in which they may import each other.
 
 /// Implements `From` for each variant of `$outer` that wraps a nested enum.
 macro_rules! from_nested {
@@ -20,7 +18,9 @@ macro_rules! from_nested {
 
 pub mod admin;
 mod apply;
+mod beacon;
 pub mod consistency;
+mod context;
 mod driver;
 pub mod gc;
 pub mod import;
@@ -32,6 +32,7 @@ mod peer;
 pub mod raft;
 pub mod read;
 mod router;
+mod shared;
 pub mod snapshot;
 pub mod staging;
 mod state;
@@ -41,6 +42,7 @@ pub mod unsafe_recovery;
 
 pub use admin::split::SplitError;
 pub use consistency::inspect::{StoredPair, StoredPeer, live_data, stored_data, stored_peers};
+pub use context::{EventHandler, ShardContext, ShardEvent, Transport};
 pub use driver::events::core_environment;
 pub use driver::log_repair::{CorruptRegion, CorruptionReport, PeerSet, RepairContext, inspect_corruption};
 pub use driver::offline::replay_offline;
@@ -66,6 +68,14 @@ pub use router::message::{
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use router::relay::{ConnectionOwners, Relay};
+pub use shared::background_limit::BackgroundLimit;
+pub use shared::destroyed_ranges::{DestroyedRange, DestroyedRanges};
+pub use shared::disk_usage::{DiskGauge, DiskUsage};
+pub use shared::gap_switch::GapSwitch;
+pub use shared::overload::OverloadGauge;
+pub use shared::removed_stores::RemovedStores;
+pub use shared::resources::{NodeResources, StorageGauge};
+pub use shared::version_gate::VersionGate;
 pub use state::input::UninitializedVote;
 pub use state::latches::{LATCHES_PER_SLICE, LatchGuard, LatchSet, Latches};
 pub use state::plan_registry::RangeChange;
@@ -76,30 +86,22 @@ pub use state::row_cache::{KeyKind, Row};
 pub use state::shard::{Environment, Shard};
 pub use state::taps::AppliedWrite;
 pub use state::write::PendingWrite;
-pub use types::background_limit::BackgroundLimit;
 pub use types::cdc_config::CdcConfig;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
     ApiMode, BackupConfig, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
 };
-pub use types::context::{EventHandler, ShardContext, ShardEvent, Transport};
-pub use types::destroyed_ranges::{DestroyedRange, DestroyedRanges};
-pub use types::disk_usage::{DiskGauge, DiskUsage};
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::injected_bug::InjectedBug;
 pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
-pub use types::log_backup::{GapSwitch, LogBackupConfig};
+pub use types::log_backup::LogBackupConfig;
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
-pub use types::overload::OverloadGauge;
 pub use types::range_deletes::range_deletes_after;
 pub use types::records::{
     ApplyHashRecord, ApplyingRecord, HorizonPart, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY,
     ShardState, SplitRecord,
 };
-pub use types::removed_stores::RemovedStores;
 pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
-pub use types::resources::{NodeResources, StorageGauge};
 pub use types::tombstone::{Merged, Tombstone, Tombstones, merge_tombstones};
-pub use types::version_gate::VersionGate;

@@ -39,11 +39,12 @@ use raftstore::command;
 use raftstore::epoch::epoch_of;
 
 use crate::admin::merge_abort::{is_stuck, request_fence};
+use crate::context::ShardEvent;
 use crate::locks::persist::persist_locks;
 use crate::peer::{Health, PeerMeta, PeerState, Phase, Proposal, epoch_not_match, header};
 use crate::raft::step_transfer;
 use crate::state::{MergeInput, Peers, PeersMut, Shard, keep_awake};
-use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardEvent, busy};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, busy};
 
 /// How long the source's leader keeps serving and waits for its followers before it abandons the merge.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);

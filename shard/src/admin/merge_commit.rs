@@ -9,13 +9,12 @@ use raftlog::{LifecycleKind, LogEffect};
 use raftstore::Input as RaftInput;
 
 use crate::apply::{apply_merge, committed_merge, merged_region};
+use crate::context::ShardEvent;
 use crate::lifecycle::record::lifecycle_record;
 use crate::peer::{PeerMeta, PeerState, Phase};
 use crate::raft::{AfterFlush, Flusher, LogWriter};
 use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
-use crate::types::{
-    MergeRecord, ReadyBatch, RegionError, ShardEvent, ShardFailure, Tombstone, add, merged_away, put_event,
-};
+use crate::types::{MergeRecord, ReadyBatch, RegionError, ShardFailure, Tombstone, add, merged_away, put_event};
 
 /// Minimum interval between two snapshot requests.
 const SNAPSHOT_REQUEST_INTERVAL: Duration = Duration::from_secs(1);

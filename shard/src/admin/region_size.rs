@@ -9,10 +9,11 @@ use futures_channel::oneshot;
 
 use crate::admin::size_sample::SizeSample;
 use crate::admin::split_check::measure_region;
+use crate::context::ShardEvent;
 use crate::peer::{Measured, PeerMeta, PeerState, Phase};
 use crate::raft::sst_bounds::aligns_splits;
 use crate::state::{Background, Purpose, RangePlan, Shard, StatsInput};
-use crate::types::{ShardEvent, TaskError, add};
+use crate::types::{TaskError, add};
 
 /// Delay before the periodic check retries a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(60);

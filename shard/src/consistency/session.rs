@@ -18,8 +18,9 @@ use crate::consistency::protocol::{Removals, ReplicaRequest, ReplicaResponse};
 use crate::peer::comparison::CompareSession;
 use crate::peer::data_hash::{DataHasher, Exclusions};
 use crate::peer::{PeerState, Phase};
+use crate::shared::DiskUsage;
 use crate::state::Shard;
-use crate::types::{DiskUsage, TaskError, add};
+use crate::types::{TaskError, add};
 
 /// A session ends when it is unused for this long, because its caller may have died.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -23,6 +23,7 @@ use crate::apply::{
 };
 use crate::consistency::check::start_hash;
 use crate::consistency::session::pin;
+use crate::context::{ShardContext, ShardEvent};
 use crate::driver::sst_gate::SstGate;
 use crate::import::ingest::pause_at_import;
 use crate::lifecycle::event::{claim_peer, fresh_peer};
@@ -32,10 +33,7 @@ use crate::peer::{PausedImport, PeerMeta, PeerState, Phase, Waiter, WriteRespons
 use crate::raft::{LogWriter, retry_campaign};
 use crate::state::taps::TappedEntry;
 use crate::state::{Background, MergeInput, PeerInput, RangeChange, Shard, WRITE_PAUSE_MAX, write_cost};
-use crate::types::{
-    CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, ShardFailure, SplitRecord, add,
-    put_event,
-};
+use crate::types::{CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardFailure, SplitRecord, add, put_event};
 
 /// Room in a batch for the apply state of a peer.
 const APPLY_STATE_BYTES: usize = 256;

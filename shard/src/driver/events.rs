@@ -6,11 +6,12 @@ use base::{CoreId, RegionId, ShardId};
 use executor::Class;
 
 use crate::admin::split::split_at;
+use crate::context::ShardEvent;
 use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::Route;
 use crate::state::Environment;
-use crate::types::{ApiMode, ShardEvent};
+use crate::types::ApiMode;
 
 /// Connects the shards of `host` to their core, to core 0 and to other stores. `observe` receives the events that
 /// the node handles itself: [`ShardEvent::Failed`] and [`ShardEvent::BecameLeader`].

@@ -25,6 +25,7 @@ use crate::admin::merge_abort::step_fence;
 use crate::admin::merge_commit::{MergeTargets, merge_flushed};
 use crate::admin::region_size::{save_stats, step_forget_sizes, step_measure, step_measured};
 use crate::consistency::verdicts::tick_verdicts;
+use crate::context::ShardEvent;
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::overtake::Overtaker;
 use crate::driver::pacing::Pacer;
@@ -46,12 +47,11 @@ use crate::raft::{
     step_reclaim, step_transfer, step_wake, tick_awake, tick_peer,
 };
 use crate::read::read_index::step_read;
+use crate::shared::DiskUsage;
 use crate::snapshot::install::{finish_ingest, ingest_done, ingest_flushed, step_ingest};
 use crate::snapshot::send::{SnapshotSender, step_snapshot_sent};
 use crate::state::{EngineInput, Input, LifecycleInput, MergeInput, MigrationInput, PeerInput, Shard, StatsInput};
-use crate::types::{
-    CommittedEntries, DiskUsage, InjectedBug, ReadyBatch, RegionError, ShardEvent, ShardFailure, add, engine_failed,
-};
+use crate::types::{CommittedEntries, InjectedBug, ReadyBatch, RegionError, ShardFailure, add, engine_failed};
 use crate::unsafe_recovery::force::tick_force;
 use crate::unsafe_recovery::rebuild::{rebuild_flushed, step_rebuild};
 

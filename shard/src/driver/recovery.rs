@@ -9,6 +9,7 @@ use futures_util::future::LocalBoxFuture;
 use raftlog::{LifecycleKind, LogConfig, LogCorruption, RaftLog};
 use raftstore::{InitError, LogPosition, PeerInit};
 
+use crate::context::ShardContext;
 use crate::driver::raft_loop::RaftLoop;
 use crate::driver::replay::{Loaded, OpenError, RecoveringPeer, Replay, load_shard, open_failed};
 use crate::gc::worker::GcWorker;
@@ -22,8 +23,9 @@ use crate::maintenance::scrub::run_scrub;
 use crate::peer::{PeerMeta, PeerState, Phase, no_vote_ticks};
 use crate::raft::{queue_recovered, retry_on_no_space};
 use crate::router::region_map::{Claim, Placement};
+use crate::shared::Presence;
 use crate::state::{Environment, PeerInput, PeerTable, RunState, Shard};
-use crate::types::{InjectedBug, Presence, ShardConfig, ShardContext, ShardMetrics, Tombstones, put_event};
+use crate::types::{InjectedBug, ShardConfig, ShardMetrics, Tombstones, put_event};
 
 /// A recovered shard that does not serve yet.
 pub struct Opened {

@@ -16,9 +16,10 @@ use proto::rpc::{self, CallContext, Channel as _, Status};
 
 use crate::import::on_shard;
 use crate::router::core::CoreHost;
+use crate::shared::DiskUsage;
 use crate::staging::{StagedFile, Staging, align_expiry};
 use crate::state::Shard;
-use crate::types::{ApiMode, DiskUsage, InjectedBug, RegionError, TaskError};
+use crate::types::{ApiMode, InjectedBug, RegionError, TaskError};
 
 /// The name of the service. All its methods take [`StagedFiles`]. The two in this module have an empty response.
 pub const PEER_SERVICE: &str = "basalt.ImportPeer";

@@ -14,6 +14,7 @@ use raftstore::command::{Ingest, encode_ingest};
 use raftstore::epoch::epoch_of;
 
 use crate::apply::check_import;
+use crate::context::ShardEvent;
 use crate::import::confirm::{StagedFiles, discard_at};
 use crate::import::quorum::confirm_at_quorum;
 use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard, unlogged};
@@ -21,7 +22,7 @@ use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};
 use crate::router::core::CoreHost;
 use crate::staging::{FileId, StagedFile, StagingError};
 use crate::state::Shard;
-use crate::types::{ApiMode, InjectedBug, RegionError, ShardEvent, add, busy};
+use crate::types::{ApiMode, InjectedBug, RegionError, add, busy};
 
 /// Why an import was not applied.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]

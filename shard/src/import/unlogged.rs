@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::reply;
-use crate::types::log_backup::Operation;
+use crate::shared::gap_switch::Operation;
 use crate::types::{RegionError, busy};
 
 const RECORD_TIMEOUT: Duration = Duration::from_secs(5);

@@ -26,6 +26,7 @@ use proto::metapb;
 use raftlog::{HardState, LifecycleKind, LogEntry};
 use raftstore::LogPosition;
 
+use crate::context::ShardEvent;
 use crate::lifecycle::record::{
     initial_hard_state, lifecycle_record, logged_hard_state, removal_record, start_effect, start_effect_with,
 };
@@ -36,7 +37,7 @@ use crate::raft::{AfterFlush, Flusher, LogWriter};
 use crate::state::{EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::range_deletes;
 use crate::types::{
-    InjectedBug, PeerRecord, RegionError, ShardEvent, ShardFailure, Tombstone, Tombstones, add, busy, decode_entries,
+    InjectedBug, PeerRecord, RegionError, ShardFailure, Tombstone, Tombstones, add, busy, decode_entries,
     hard_state_from_record, put_event,
 };
 

@@ -6,9 +6,10 @@
 
 use proto::metapb;
 
+use crate::context::ShardEvent;
 use crate::peer::{Force, PeerState, Phase};
 use crate::state::Shard;
-use crate::types::{InjectedBug, ShardEvent};
+use crate::types::InjectedBug;
 
 /// Election timeouts without a leader after which a learner probes the other peers.
 const LEARNER_PROBE_TIMEOUTS: u32 = 4;

@@ -16,8 +16,9 @@ use mvcc::Cf;
 use crate::admin::region_size::request_measuring;
 use crate::maintenance::gaps::TakenRanges;
 use crate::peer::{DEAD_BYTES_MIN, PeerChecks, PeerState, Phase};
+use crate::shared::DiskUsage;
 use crate::state::{Background, Check, EngineRange, Shard, check_peers_in_slices};
-use crate::types::{DiskUsage, add};
+use crate::types::add;
 
 /// A region that is being written to is rescanned when its size may be off by 1/N.
 const BUSY_DRIFT: u64 = 2;

@@ -9,8 +9,8 @@ use base::Instant;
 use engine::{EngineError, SstUsage, data_range};
 use executor::Class;
 
+use crate::shared::DiskUsage;
 use crate::state::{Background, Shard};
-use crate::types::DiskUsage;
 
 /// The pause while a rewrite cannot start.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,8 +8,8 @@ use executor::Class;
 use futures_util::FutureExt as _;
 
 use crate::maintenance::lock_index::LockIndexLoader;
+use crate::shared::DiskUsage;
 use crate::state::{Background, Shard};
-use crate::types::DiskUsage;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

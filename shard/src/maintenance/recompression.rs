@@ -10,8 +10,9 @@ use engine::{SstUsage, data_range};
 use executor::Class;
 use mvcc::Cf;
 
+use crate::shared::DiskUsage;
 use crate::state::{Background, Shard};
-use crate::types::{DiskUsage, add};
+use crate::types::add;
 
 /// The reads within one period that make an SST hot. A backup or a comparison counts as far fewer.
 const HOT_READS: u64 = 32 << 10;

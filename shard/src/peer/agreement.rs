@@ -21,10 +21,12 @@ use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use raftstore::eraftpb::MessageType;
 
+use crate::beacon::Links;
+use crate::context::ShardContext;
 use crate::peer::apply_hash::reported_hash_at;
 use crate::peer::hibernation::Watch;
 use crate::peer::state::PeerState;
-use crate::types::{ApplyHashRecord, Links, ShardContext, add};
+use crate::types::{ApplyHashRecord, add};
 
 /// Missed heartbeats after which a follower assumes that its leader hibernates.
 const MISSED_HEARTBEATS: u32 = 3;

@@ -25,10 +25,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use proto::metapb;
 
+use crate::context::ShardContext;
 use crate::peer::meta::{INITIAL_INDEX, PeerMeta};
 use crate::peer::state::{PeerState, Phase};
 use crate::peer::stats::StatsRecord;
-use crate::types::{ApplyHashRecord, RegionError, ShardContext, add};
+use crate::types::{ApplyHashRecord, RegionError, add};
 
 /// Entries between two checkpoints. Checkpoints let peers with different applied indexes compare their hashes.
 const CHECKPOINT_INTERVAL: u64 = 64;

@@ -9,10 +9,11 @@
 use base::{Instant, StoreId};
 use raftstore::eraftpb::Message;
 
+use crate::context::ShardContext;
 use crate::peer::force::Force;
 use crate::peer::hibernation::Wakefulness;
 use crate::peer::state::PeerState;
-use crate::types::{InjectedBug, ShardContext};
+use crate::types::InjectedBug;
 
 /// A peer backs off after this many election timeouts without any message.
 const PROMPT_TIMEOUTS: u32 = 4;

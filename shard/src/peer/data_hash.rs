@@ -17,7 +17,8 @@ use mvcc::raw::RawMode;
 use mvcc::txn::{GcClassifier, GcDecision, TimeStamp, WriteRecord, key};
 use proto::metapb;
 
-use crate::types::{KeyRanges, ShardContext, TaskError};
+use crate::context::ShardContext;
+use crate::types::{KeyRanges, TaskError};
 
 /// What a hash excludes. Hashes are comparable only if their exclusions are equal.
 #[derive(Clone, Debug, Default)]

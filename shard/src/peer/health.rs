@@ -13,9 +13,10 @@ use base::PeerId;
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::context::ShardContext;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::PeerState;
-use crate::types::{InjectedBug, ShardContext};
+use crate::types::InjectedBug;
 
 /// A follower that is silent for this long counts neither for a quorum nor as a donor.
 const SILENCE_MAX: Duration = Duration::from_secs(2);

@@ -17,12 +17,14 @@ use std::num::NonZeroU64;
 use base::{Instant, PeerId, StoreId};
 use raftstore::Input as RaftInput;
 
+use crate::beacon::{Links, RemoteShard, Session};
+use crate::context::ShardContext;
 use crate::peer::agreement::Offer;
 use crate::peer::cut_off::CutOff;
 use crate::peer::force::Force;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::{PeerState, Phase};
-use crate::types::{InjectedBug, Links, RemoteShard, Session, ShardContext};
+use crate::types::InjectedBug;
 
 /// A region hibernates after this many election timeouts without activity.
 const IDLE_TIMEOUTS: u32 = 2;

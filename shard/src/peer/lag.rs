@@ -5,9 +5,9 @@ use std::time::Duration;
 use base::{Instant, PeerId};
 use proto::metapb;
 
+use crate::context::ShardContext;
 use crate::peer::report::PEER_DOWN_AFTER;
 use crate::peer::state::PeerState;
-use crate::types::ShardContext;
 
 /// A follower is pending once it lacks an entry that was committed between one and two such periods ago.
 const LAG_PERIOD: Duration = Duration::from_secs(3);

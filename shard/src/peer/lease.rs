@@ -28,9 +28,10 @@ use executor::Clocks;
 use futures_channel::oneshot;
 use raftstore::Input as RaftInput;
 
+use crate::context::ShardContext;
 use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::state::PeerState;
-use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardConfig, ShardContext, add};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardConfig, add};
 
 /// How long a read waits for its read index. Clients give up after a few such timeouts.
 pub(crate) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,9 +12,10 @@ use proto::disk_usage;
 use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::Message;
 
+use crate::context::ShardContext;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::PeerState;
-use crate::types::{DiskUsage, ShardContext};
+use crate::shared::DiskUsage;
 
 /// The quorum needs the follower if the leader commits none of its entries for this long.
 const STALL_MAX: Duration = Duration::from_millis(500);

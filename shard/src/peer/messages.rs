@@ -11,8 +11,9 @@ use prost::Message as _;
 use proto::{metapb, raft_serverpb};
 use raftstore::eraftpb::{Message, MessageType};
 
+use crate::context::ShardContext;
 use crate::peer::state::PeerState;
-use crate::types::{InjectedBug, ReadyBatch, ShardConfig, ShardContext, add};
+use crate::types::{InjectedBug, ReadyBatch, ShardConfig, add};
 
 /// Maximum senders outside the region's configuration that a peer remembers in order to respond to them.
 const PEER_CACHE_MAX: usize = 16;

@@ -21,9 +21,10 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use proto::{metapb, raft_serverpb};
 
+use crate::context::ShardContext;
 use crate::peer::quorum::keeps_quorum;
 use crate::peer::state::{PeerState, Phase};
-use crate::types::{RegionError, ShardContext, add};
+use crate::types::{RegionError, add};
 
 /// Lifetime of an unreleased permit. The last phase of a migration takes seconds on a slow disk.
 const PERMIT_TTL: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! A follower's [promise](crate::types::promises) to its leader, and the lease that a quorum of them supports.
+//! A follower's [promise](crate::beacon::promises) to its leader, and the lease that a quorum of them supports.
 //!
 //! A follower promises when it gets a heartbeat, and keeps the promise while it hibernates. It withdraws it by itself
 //! when it is awake and misses heartbeats, so no election depends on a message from the old leader.
@@ -7,10 +7,12 @@ use base::{Instant, StoreId};
 use executor::Clocks;
 use proto::metapb;
 
+use crate::beacon::PromiseRecord;
+use crate::context::ShardContext;
 use crate::peer::force::Force;
 use crate::peer::lease::no_vote_period;
 use crate::peer::state::{PeerState, Phase};
-use crate::types::{InjectedBug, PromiseRecord, ShardContext};
+use crate::types::InjectedBug;
 
 impl PeerState {
     /// Promises to elect no successor to the current leader, which runs on `shard` of `store`.

@@ -2,8 +2,9 @@
 
 use proto::metapb;
 
+use crate::context::{ShardContext, ShardEvent};
 use crate::peer::state::{PeerState, Phase};
-use crate::types::{Load, PeerView, RegionDescription, RegionReport, ShardContext, ShardEvent};
+use crate::types::{Load, PeerView, RegionDescription, RegionReport};
 
 /// A follower that is silent for this long is reported as down (`raftstore.max-peer-down-duration`).
 pub(super) const PEER_DOWN_AFTER: std::time::Duration = std::time::Duration::from_secs(600);

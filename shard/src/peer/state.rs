@@ -9,6 +9,7 @@ use mvcc::txn::TimeStamp;
 use proto::metapb;
 use raftstore::Committed;
 
+use crate::beacon::Promise;
 use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
 use crate::peer::comparison::CompareSession;
 use crate::peer::force::Force;
@@ -27,7 +28,7 @@ use crate::peer::report::Traffic;
 use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::stats::{PeerChecks, PeerGcState};
 use crate::peer::undecided::StalledProposals;
-use crate::types::{LoadCounter, Promise, RegionError, RegionHash};
+use crate::types::{LoadCounter, RegionError, RegionHash};
 
 /// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
 /// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.

@@ -14,9 +14,10 @@
 use base::{Instant, PeerId};
 use raftstore::eraftpb::{Entry, Message, MessageType};
 
+use crate::context::ShardContext;
 use crate::peer::proposal::{Retry, Waiter, WriteResponse};
 use crate::peer::state::{PeerState, Phase};
-use crate::types::{InjectedBug, RegionError, ShardContext};
+use crate::types::{InjectedBug, RegionError};
 
 /// The log of a later leader, as inferred from its messages.
 #[derive(Debug, Default)]

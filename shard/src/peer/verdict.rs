@@ -4,9 +4,9 @@
 
 use proto::metapb::{Peer, PeerRole, Region};
 
+use crate::context::ShardContext;
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::PeerState;
-use crate::types::ShardContext;
 
 impl PeerState {
     /// Looks up which peers are outvoted. A leader tells PD of a change at once.

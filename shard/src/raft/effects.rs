@@ -7,11 +7,12 @@ use base::{PeerId, RegionId, StoreId};
 use raftlog::{HardState, Record};
 use raftstore::{Effect, Input as RaftInput, RejectReason};
 
+use crate::context::ShardEvent;
 use crate::peer::{PeerState, Phase, WriteResponse};
 use crate::raft::delayed_apply::queue_committed;
 use crate::raft::log_writer::LogWriter;
 use crate::state::{PeerInput, Shard, wake};
-use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, ShardEvent, add, decode_entries, log_entry};
+use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, add, decode_entries, log_entry};
 
 /// A log read for a lagging follower waits while more than this is queued for its store. The log is faster than a
 /// long link, and an overflowing queue would make Raft send everything in flight again.

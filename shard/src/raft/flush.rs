@@ -14,13 +14,14 @@ use executor::Class;
 use futures_channel::oneshot;
 use proto::metapb;
 
+use crate::context::ShardContext;
 use crate::raft::log_writer::LogWriter;
 use crate::raft::sst_bounds::{Writers, publish_bounds};
+use crate::shared::DiskUsage;
 use crate::staging::StagedFile;
 use crate::state::{Check, EngineInput, EventReply, ImportId, Shard, check_peers};
 use crate::types::{
-    ApplyingRecord, CommittedEntries, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardContext, ShardFailure, add,
-    engine_failed,
+    ApplyingRecord, CommittedEntries, InjectedBug, PeerRecord, RegionError, ShardFailure, add, engine_failed,
 };
 
 /// Delay before retrying an engine operation that ran out of disk space. Equals the disk's poll interval.

@@ -12,10 +12,12 @@ use engine::{EncodedBatch, LogDelays};
 use executor::{Class, Task};
 use raftlog::{LogError, RaftLog, Record};
 
+use crate::beacon::LogWrites;
 use crate::raft::prefault::prefault;
+use crate::shared::DiskUsage;
+use crate::shared::log_budget::{SMALL_WRITE_BYTES, WriteSamples};
 use crate::state::{Input, Shard, WRITE_PAUSE_MAX};
-use crate::types::log_budget::{SMALL_WRITE_BYTES, WriteSamples};
-use crate::types::{DiskUsage, InjectedBug, LogWrites, ReadyBatch, ShardFailure, add, log_failed};
+use crate::types::{InjectedBug, ReadyBatch, ShardFailure, add, log_failed};
 
 /// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
 pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);

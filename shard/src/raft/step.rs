@@ -8,10 +8,11 @@ use proto::{metapb, raft_serverpb};
 use raftstore::Input as RaftInput;
 use raftstore::eraftpb::{Message, MessageType};
 
+use crate::context::{ShardContext, ShardEvent};
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::raft::hibernation::step_extra;
 use crate::state::{LifecycleInput, PeerInput, Shard, wake, wake_briefly};
-use crate::types::{InjectedBug, ReadyBatch, RegionError, ShardContext, ShardEvent, add, busy};
+use crate::types::{InjectedBug, ReadyBatch, RegionError, add, busy};
 
 /// Proposes `body` to Raft, and registers `replies` to wait for its entry. Fails them if the peer is not serving.
 pub(crate) fn step_propose(shard: &Shard, region: RegionId, body: Proposal, replies: Replies, ready: &mut ReadyBatch) {

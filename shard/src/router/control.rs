@@ -17,8 +17,8 @@ use crate::router::core::CoreHost;
 use crate::router::message::{Reply, Route};
 use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
+use crate::shared::destroyed_ranges::DestroyedRange;
 use crate::state::{EngineRange, UninitializedVote};
-use crate::types::destroyed_ranges::DestroyedRange;
 use crate::types::{
     ApplyingRecord, CoordinatorError, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport,
     ResolvedTimestamps, ShardDescription, TaskError, Tombstone,

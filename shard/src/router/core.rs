@@ -18,9 +18,10 @@ use crate::router::message::{
     Cancellation, CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply,
 };
 use crate::router::outbox::Outbox;
+use crate::shared::NodeResources;
 use crate::staging::Parts;
 use crate::state::{Latches, PeerInput, Shard};
-use crate::types::{ApiMode, InjectedBug, NodeResources, RegionError, add};
+use crate::types::{ApiMode, InjectedBug, RegionError, add};
 
 /// Maximum messages that a core takes from its mailbox at once.
 const MESSAGES_PER_PASS: usize = 256;

@@ -34,7 +34,9 @@ use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Channel, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
-use crate::types::{InjectedBug, MessageFaults, RemovedStores, ShardConfig, Transport};
+use crate::context::Transport;
+use crate::shared::RemovedStores;
+use crate::types::{InjectedBug, MessageFaults, ShardConfig};
 pub(crate) use queue::is_append;
 use queue::{Queue, bounds_bytes, recipient};
 

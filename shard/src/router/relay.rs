@@ -21,9 +21,10 @@ use executor::{Class, MailboxReceiver, MailboxSender};
 use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Channel, LocalFuture, Metadata, Status, Streams};
 
+use crate::context::Transport;
 use crate::router::message::{Reply, reply};
 use crate::router::raft_client::{RaftClient, is_append};
-use crate::types::{ShardConfig, Transport};
+use crate::types::ShardConfig;
 
 /// Batches and calls in an owner's mailbox. Further batches are dropped.
 const MAILBOX_CAPACITY: usize = 4096;

@@ -22,8 +22,8 @@ use engine::{EngineSnapshot, HorizonRecord, Tier};
 use mvcc::Cf;
 use proto::raft_serverpb;
 
+use crate::shared::destroyed_ranges::DestroyedRange;
 use crate::types::TaskError;
-use crate::types::destroyed_ranges::DestroyedRange;
 use crate::types::records::HorizonPart;
 
 /// Interval of the sender's keepalives while it waits for the disk or the rate limiter.
@@ -76,7 +76,7 @@ pub(crate) fn with_cf_prefix(cf: usize, key: &[u8]) -> Bytes {
 /// Waits until the rate limiter has tokens, then takes `bytes`. A caller that is cancelled while waiting takes none.
 /// Otherwise a snapshot that the receiver keeps rejecting, because another one is in progress, would use up the
 /// bandwidth that the other one needs to finish.
-pub(crate) async fn acquire_bandwidth(resources: &crate::types::NodeResources, bytes: usize) {
+pub(crate) async fn acquire_bandwidth(resources: &crate::shared::NodeResources, bytes: usize) {
     let io = &resources.snapshot_io;
     loop {
         let wait = io.take(executor::now(), 0);

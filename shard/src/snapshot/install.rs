@@ -23,12 +23,13 @@ use crate::peer::{PeerMeta, PeerState, Phase, erase_range, meta_from_record, ran
 use crate::raft::{AfterFlush, Flusher, LogWriter, retry_on_no_space};
 use crate::router::control::SnapshotMessage;
 use crate::router::core::CoreHost;
+use crate::shared::DiskUsage;
 use crate::snapshot::verdict::{REFUSAL, may_install};
 use crate::state::{EngineInput, EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::range_deletes;
 use crate::types::{
-    ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, TaskError, add,
-    busy, engine_failed, hard_state_from_record, put_event, region_of,
+    ApplyingRecord, InjectedBug, PeerRecord, RegionError, ShardFailure, TAIL_BYTES_MAX, TaskError, add, busy,
+    engine_failed, hard_state_from_record, put_event, region_of,
 };
 
 /// The pause after each ingested SST, during which the core can write to the engine.

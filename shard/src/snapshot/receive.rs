@@ -20,10 +20,11 @@ use crate::peer::reported_hash_at;
 use crate::router::control::{CoordinatorMessage, ShardMessage, SnapshotMessage};
 use crate::router::core::CoreHost;
 use crate::router::message::{Reply, reply};
+use crate::shared::DiskUsage;
 use crate::snapshot::format::{CfChecksum, KEEPALIVE_INTERVAL, SnapshotExtra, acquire_bandwidth, with_cf_prefix};
 use crate::snapshot::progress::{IDLE_TIMEOUT, until_outdated};
 use crate::snapshot::verdict::{REFUSAL, may_receive};
-use crate::types::{ApplyingRecord, DiskUsage, InjectedBug, PeerRecord, TaskError};
+use crate::types::{ApplyingRecord, InjectedBug, PeerRecord, TaskError};
 
 /// An SST of incompressible data is written in this many batches.
 const BATCHES_PER_SST: u64 = 8;

@@ -6,8 +6,9 @@ use std::time::Duration;
 use base::{Instant, RegionId};
 use engine::EngineStats;
 
+use crate::context::ShardContext;
 use crate::state::inbox::Inbox;
-use crate::types::{MaintenanceConfig, RegionError, ShardContext, add};
+use crate::types::{MaintenanceConfig, RegionError, add};
 
 /// Pressure measures how far compactions lag, in thousandths of the way from the soft to the hard limit. At the
 /// maximum, writes are refused.

@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use base::StoreId;
 use proto::{disk_usage, kvrpcpb, metapb};
 
+use crate::context::ShardContext;
 use crate::peer::is_quorum;
-use crate::types::{DiskUsage, RegionError, ShardContext};
+use crate::shared::DiskUsage;
+use crate::types::RegionError;
 
 /// The other stores that have reported a full disk. Bounded by the number of stores that send Raft messages.
 #[derive(Default)]

@@ -10,12 +10,11 @@ use engine::{FilterPauseGuard, GcContext};
 use proto::metapb;
 
 use crate::peer::{PeerState, Phase};
+use crate::shared::{PeerRegistry, Presence};
 use crate::state::check_lists::CheckLists;
 use crate::state::plan_registry::{PlanRegistry, Purpose, RangeChange};
 use crate::state::wakeups::Wakeups;
-use crate::types::{
-    ActiveRegions, LoadCounter, PeerRegistry, Presence, RangeIndex, RegionError, Tombstone, Tombstones,
-};
+use crate::types::{ActiveRegions, LoadCounter, RangeIndex, RegionError, Tombstone, Tombstones};
 
 /// Peers that a background task visits without yielding.
 pub(super) const PEERS_PER_SLICE: usize = 512;

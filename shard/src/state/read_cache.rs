@@ -9,8 +9,9 @@ use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, SharedSnapshot, Wr
 use mvcc::txn::TimeStamp;
 use proto::metapb;
 
+use crate::context::ShardContext;
 use crate::state::row_cache::{KeyKind, Row, RowCache};
-use crate::types::{InjectedBug, ShardContext, add};
+use crate::types::{InjectedBug, add};
 
 /// When the cache is nearly full, one in this many misses is admitted.
 const ADMIT_ONE_IN: u64 = 4;

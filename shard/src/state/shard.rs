@@ -16,7 +16,9 @@ use mvcc::Modify;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
+use crate::context::{EventHandler, ShardContext, Transport};
 use crate::peer::{PeerState, Phase, Proposal, RegionStatus, Responder, Retry, WriteResponse, check_store};
+use crate::shared::NodeResources;
 use crate::state::corrupt_files::Repairs;
 use crate::state::flow_control::FlowControl;
 use crate::state::full_stores::FullStores;
@@ -36,7 +38,7 @@ use crate::state::stall_detector::StallDetector;
 use crate::state::taps::Taps;
 use crate::state::wakeups::request_wake;
 use crate::state::write::{WriteReceiver, write_cost};
-use crate::types::{EventHandler, InjectedBug, NodeResources, RegionError, ShardContext, ShardFailure, Transport, add};
+use crate::types::{InjectedBug, RegionError, ShardFailure, add};
 
 /// The longest pause before a write that the engine has refused is retried.
 pub(crate) const WRITE_PAUSE_MAX: Duration = Duration::from_millis(20);

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use base::Instant;
 
-use crate::types::{LogWrites, ShardContext, add};
+use crate::beacon::LogWrites;
+use crate::context::ShardContext;
+use crate::types::add;
 
 /// Times the Raft loop's log operations, of which at most one runs at a time.
 #[derive(Default)]

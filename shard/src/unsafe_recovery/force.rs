@@ -14,9 +14,10 @@ use std::time::Duration;
 use base::{Instant, RegionId};
 use raftstore::Input as RaftInput;
 
+use crate::context::ShardContext;
 use crate::peer::{Force, PeerState, Phase};
 use crate::state::{Shard, keep_awake};
-use crate::types::{ReadyBatch, RegionError, ShardContext};
+use crate::types::{ReadyBatch, RegionError};
 
 /// Election timeouts without a leader before a peer is forced. Any lease that it has confirmed ends within the first,
 /// and a region that can still elect a leader does so within the others.

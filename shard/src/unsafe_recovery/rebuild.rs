@@ -14,12 +14,13 @@ use proto::metapb;
 use raftlog::LifecycleKind;
 use raftstore::unsafe_recovery::{JUMP, demote};
 
+use crate::context::ShardEvent;
 use crate::lifecycle::event::{inactive_peer, stop_peer};
 use crate::lifecycle::record::{lifecycle_record, logged_hard_state, start_effect};
 use crate::peer::{PeerMeta, PeerState, erase_range, meta_from_record};
 use crate::raft::{AfterFlush, Flusher, LogWriter};
 use crate::state::{EventReply, PeerInput, Rebuild, Shard, WRITE_PAUSE_MAX};
-use crate::types::{PeerRecord, RegionError, ShardEvent, ShardFailure, busy, hard_state_from_record, put_event};
+use crate::types::{PeerRecord, RegionError, ShardFailure, busy, hard_state_from_record, put_event};
 
 /// Stops the force leader of `region`, and queues its rebuild for after the next flush.
 pub(crate) fn step_rebuild(shard: &Shard, region: RegionId, how: Rebuild, reply: EventReply, flusher: &mut Flusher) {

@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use base::TokenBucket;
 use engine::DiskBudget;
 
+use crate::beacon::liveness::Liveness;
+use crate::shared::background_limit::BackgroundLimit;
+use crate::shared::destroyed_ranges::DestroyedRanges;
+use crate::shared::disk_usage::DiskGauge;
+use crate::shared::gap_switch::GapSwitch;
+use crate::shared::gc_backlog::GcBacklog;
+use crate::shared::log_budget::LogBudget;
+use crate::shared::overload::OverloadGauge;
+use crate::shared::peer_registry::PeerRegistry;
+use crate::shared::removed_stores::RemovedStores;
+use crate::shared::version_gate::VersionGate;
 use crate::staging::{Downloads, ImportSwitches, Staging};
-use crate::types::background_limit::BackgroundLimit;
-use crate::types::destroyed_ranges::DestroyedRanges;
-use crate::types::disk_usage::DiskGauge;
-use crate::types::gc_backlog::GcBacklog;
-use crate::types::liveness::Liveness;
-use crate::types::log_backup::GapSwitch;
-use crate::types::log_budget::LogBudget;
-use crate::types::overload::OverloadGauge;
-use crate::types::peer_registry::PeerRegistry;
-use crate::types::removed_stores::RemovedStores;
-use crate::types::version_gate::VersionGate;
 
 /// The gauges and rate limiters that all shards of a node share.
 pub struct NodeResources {

@@ -11,13 +11,13 @@ use proto::rpc::{Channel, LocalFuture};
 use proto::{metapb, raft_serverpb};
 use raftstore::verdict::Verdicts;
 
+use crate::beacon::links::Links;
+use crate::shared::disk_usage::DiskUsage;
+use crate::shared::resources::NodeResources;
 use crate::types::config::ShardConfig;
-use crate::types::disk_usage::DiskUsage;
 use crate::types::follower_limits::FollowerLimits;
-use crate::types::links::Links;
 use crate::types::metrics::ShardMetrics;
 use crate::types::report::{PeerView, RegionReport};
-use crate::types::resources::NodeResources;
 use crate::types::tombstone::Tombstone;
 
 /// A shard's connection to other stores.

@@ -15,10 +15,10 @@ use prost::Message as _;
 use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 
+use crate::beacon::links::{Link, Links, RemoteShard, Session};
+use crate::beacon::log_latency::{LogLatency, LogWrites};
+use crate::beacon::promises::{Renewal, Update};
 use crate::types::config::ShardConfig;
-use crate::types::links::{Link, Links, RemoteShard, Session};
-use crate::types::log_latency::{LogLatency, LogWrites};
-use crate::types::promises::{Renewal, Update};
 
 /// Limits on what beacons can make a node remember.
 const STORES_MAX: usize = 4096;

@@ -7,8 +7,8 @@ use base::{Instant, StoreId};
 use proto::{disk_usage, metapb};
 use raftstore::RoundTrip;
 
-use crate::types::log_latency::is_much_slower;
-use crate::types::promises::Promises;
+use crate::beacon::log_latency::is_much_slower;
+use crate::beacon::promises::Promises;
 
 /// A shard that has missed at most this many beacons counts as heard just now.
 const RECENT_ROUNDS: u32 = 2;

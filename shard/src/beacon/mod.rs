@@ -1,0 +1,12 @@
+//! The beacons between stores, which replace the heartbeats of idle regions. All cores share their state.
+//!
+//! No core owns it, because a hang of that core would silence the node. Requests read only published copies.
+
+pub(crate) mod links;
+pub(crate) mod liveness;
+pub(crate) mod log_latency;
+pub(crate) mod promises;
+
+pub(crate) use links::{Links, RemoteShard, Session};
+pub(crate) use log_latency::LogWrites;
+pub(crate) use promises::{Promise, PromiseRecord};
