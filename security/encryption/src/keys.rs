@@ -1,8 +1,10 @@
 //! The handle to a directory's data keys, which all threads of a process share.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
+
+use arc_swap::{ArcSwap, Guard};
 
 use crate::data_key::{DataKey, Descriptor, key_id};
 use crate::{DecryptError, KeyHold, KeyId, KeyInfo, Keystream, MasterKey, Method, WrappingKey};
@@ -31,7 +33,8 @@ pub struct Encryption(pub(crate) Option<Arc<Shared>>);
 
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
-    state: RwLock<State>,
+    /// A reader of a replaced state holds its keys, which can only delay their removal.
+    state: ArcSwap<State>,
     /// Serializes rotations and removals.
     pub(crate) changing: std::panic::AssertUnwindSafe<futures_util::lock::Mutex<()>>,
 }
@@ -49,19 +52,19 @@ pub(crate) struct State {
 }
 
 impl Shared {
-    pub(crate) fn state(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn state(&self) -> Guard<Arc<State>> {
+        self.state.load()
     }
 
     pub(crate) fn set_state(&self, state: State) {
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
+        self.state.store(Arc::new(state));
     }
 }
 
 impl Encryption {
     /// Returns a handle without keys.
     pub fn new(settings: Settings) -> Encryption {
-        Encryption(Some(Arc::new(Shared { settings, state: RwLock::default(), changing: Default::default() })))
+        Encryption(Some(Arc::new(Shared { settings, state: ArcSwap::default(), changing: Default::default() })))
     }
 
     /// Returns a handle that has these keys, and encrypts with a new one that is never stored. It suits data that ends
@@ -75,11 +78,15 @@ impl Encryption {
             master_key,
             previous_master_key: None,
         };
-        let mut state = self.0.as_ref().map(|shared| shared.state().clone()).unwrap_or_default();
+        let mut state = self.0.as_ref().map(|shared| State::clone(&shared.state())).unwrap_or_default();
         // Each handle has its own holds.
         let copies = state.keys.iter().filter_map(|key| DataKey::new(key.info, key.secret.clone()));
         state.keys = copies.chain(DataKey::generate(method)).collect();
-        Encryption(Some(Arc::new(Shared { settings, state: RwLock::new(state), changing: Default::default() })))
+        Encryption(Some(Arc::new(Shared {
+            settings,
+            state: ArcSwap::from_pointee(state),
+            changing: Default::default(),
+        })))
     }
 
     /// Returns the configured method.

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
 use crate::data_key::DataKey;
+use crate::keys::State;
 use crate::rotation::store;
 use crate::{Encryption, KeyError, KeyId};
 
@@ -59,7 +60,7 @@ impl Encryption {
                 return Ok(());
             }
         }
-        let mut state = shared.state().clone();
+        let mut state = State::clone(&shared.state());
         state.keys.retain(|key| !unused.contains(&key.info.id));
         state.retired.retain(|id| !unused.contains(id));
         store(shared, dir, state).await?;

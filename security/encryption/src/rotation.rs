@@ -86,7 +86,7 @@ impl Encryption {
     /// The master key is unusable, or the files cannot be written. No data is lost.
     pub async fn activate(&self, dir: &Path) -> Result<(), KeyError> {
         let Some(shared) = &self.0 else { return Ok(()) };
-        let (method, state) = (shared.settings.method, shared.state().clone());
+        let (method, state) = (shared.settings.method, State::clone(&shared.state()));
         let last_method = state.keys.last().map(|key| key.info.method);
         let is_retired = state.keys.last().is_some_and(|key| state.retired.contains(&key.info.id));
         if !state.retired.is_empty() {
@@ -118,7 +118,7 @@ impl Encryption {
             let _changing = shared.changing.lock().await;
             let Ok(names) = executor::fs::read_dir(dir).await else { continue };
             if KEY_FILES.iter().all(|file| !names.iter().any(|name| name == file)) {
-                let state = shared.state().clone();
+                let state = State::clone(&shared.state());
                 match store(shared, dir, state).await {
                     Ok(()) => tracing::warn!(dir = %dir.display(), "a file with data keys was deleted; wrote it again"),
                     Err(error) => {
@@ -214,7 +214,7 @@ async fn new_wrapping_key(master_key: &Arc<dyn MasterKey>) -> Result<WrappingKey
 
 async fn add_key(shared: &Shared, dir: &Path, method: Method) -> Result<(), KeyError> {
     let _changing = shared.changing.lock().await;
-    let (mut state, key) = (shared.state().clone(), DataKey::generate(method).expect("the method encrypts"));
+    let (mut state, key) = (State::clone(&shared.state()), DataKey::generate(method).expect("the method encrypts"));
     let id = key.info.id;
     state.keys.push(key);
     store(shared, dir, state).await?;

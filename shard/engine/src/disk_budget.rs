@@ -5,10 +5,11 @@
 //! lapses. The further flushes and compactions are behind, the slower a log write may be. The same holds for a disk that
 //! stays slow at the lowest limit, since background work is then not the cause.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::Instant;
+use parking_lot::Mutex;
 
 const WINDOW: Duration = Duration::from_millis(200);
 /// A window without a finished log write goes on for this long, because the writes may all be waiting.
@@ -43,7 +44,10 @@ pub struct UrgentFlush(Arc<()>);
 
 /// A node's budget.
 #[derive(Debug, Default)]
-pub struct DiskBudget(Mutex<State>);
+pub struct DiskBudget {
+    state: Mutex<State>,
+    urgency: UrgentFlush,
+}
 
 /// A shard's log writes since its last report.
 #[derive(Debug, Default)]
@@ -69,7 +73,6 @@ struct State {
     calm_windows: u32,
     /// The slow writes since the last calm window.
     slow_writes: u64,
-    urgency: UrgentFlush,
     window: Window,
     /// The highest recent debt in percent, and when it expires.
     debt: (u32, Instant),
@@ -94,17 +97,17 @@ struct Window {
 impl DiskBudget {
     /// Sets an upper limit in bytes per second; 0 means none.
     pub fn set_limit(&self, rate: u64) {
-        self.lock().configured = Some(rate).filter(|rate| *rate > 0);
+        self.state.lock().configured = Some(rate).filter(|rate| *rate > 0);
     }
 
     /// Returns the current limit in bytes per second.
     pub fn limit(&self) -> Option<u64> {
-        self.lock().limit()
+        self.state.lock().limit()
     }
 
     /// Returns the bytes that have been taken.
     pub fn bytes_total(&self) -> u64 {
-        self.lock().bytes_total
+        self.state.lock().bytes_total
     }
 
     /// Takes `bytes`, and waits for their turn.
@@ -119,18 +122,18 @@ impl DiskBudget {
 
     /// Lets flushes run at full speed, because something waits for one.
     pub fn hurry_flushes(&self) -> UrgentFlush {
-        self.lock().urgency.clone()
+        self.urgency.clone()
     }
 
     /// Takes `bytes`, and returns the time until the limit has covered all earlier ones.
     pub fn take(&self, now: Instant, bytes: u64) -> Duration {
-        self.lock().take(now, bytes)
+        self.state.lock().take(now, bytes)
     }
 
     /// Like [`take`](Self::take). Writes may wait for a flush, so flushes get half of the limit whatever else is queued.
     pub(crate) fn take_for_flush(&self, now: Instant, bytes: u64) -> Duration {
-        let mut state = self.lock();
-        if Arc::strong_count(&state.urgency.0) > 1 {
+        let mut state = self.state.lock();
+        if Arc::strong_count(&self.urgency.0) > 1 {
             let latest = state.paid_at.max(now + WINDOW);
             state.take(now, bytes);
             state.paid_at = state.paid_at.min(latest);
@@ -141,9 +144,10 @@ impl DiskBudget {
         wait
     }
 
-    /// Reports a shard's log writes, and how far its flushes and compactions are behind.
-    pub fn report(&self, now: Instant, delays: &LogDelays, debt_percent: u32) {
-        let mut state = self.lock();
+    /// Reports a shard's log writes, and how far its flushes and compactions are behind. Returns `false` instead of
+    /// waiting for another thread, which may have a low priority. The caller then reports these writes with its next.
+    pub fn report(&self, now: Instant, delays: &LogDelays, debt_percent: u32) -> bool {
+        let Some(mut state) = self.state.try_lock() else { return false };
         if debt_percent >= state.debt.0 || now >= state.debt.1 {
             state.debt = (debt_percent.min(100), now + DEBT_LIFETIME);
         }
@@ -152,10 +156,7 @@ impl DiskBudget {
         state.window.writes += delays.writes;
         state.window.slow_writes += delays.long.iter().filter(|delay| **delay >= slow).count() as u64;
         state.close_window(now);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        true
     }
 }
 
@@ -303,10 +304,20 @@ mod tests {
     #[test]
     fn one_pause_long_after_a_cut_changes_nothing() {
         let (budget, mut delays) = (DiskBudget::default(), LogDelays::default());
-        budget.lock().automatic = Some(100 << 20);
+        budget.state.lock().automatic = Some(100 << 20);
         budget.take(at(30_000), 2 << 20);
         delays.record(Duration::from_secs(1), 0);
         budget.report(at(30_200), &delays, 0);
         assert_eq!(budget.limit(), Some(100 << 20));
+    }
+
+    #[test]
+    fn the_raft_loop_does_not_wait_for_a_background_thread() {
+        let budget = DiskBudget::default();
+        let background = budget.state.lock();
+        drop(budget.hurry_flushes());
+        assert!(!budget.report(at(0), &LogDelays::default(), 0));
+        drop(background);
+        assert!(budget.report(at(0), &LogDelays::default(), 0));
     }
 }

@@ -6,11 +6,12 @@
 //!
 //! Liveness decides only when peers wake up. Leases rest on the [promises](super::promises) that beacons also carry.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, ShardId, StoreId};
 use executor::Clocks;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
@@ -111,7 +112,7 @@ pub(crate) struct LivenessTick {
 
 impl Liveness {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Lets the beacons list `shard`, as hung until its first tick.
@@ -177,8 +178,11 @@ impl Liveness {
         local.missed_rounds = skipped_ticks.map(|_| 0);
         local.skipped_ticks = skipped_ticks.unwrap_or(0);
         let is_due = now >= state.next_round && !state.links.stores.is_empty();
-        let beacons = if is_due { state.run_round(store, config, now, clocks) } else { Vec::new() };
-        LivenessTick { links: state.published.clone(), beacons, was_hung }
+        let beacons = if is_due { state.run_round(config, now, clocks) } else { Vec::new() };
+        let links = state.published.clone();
+        drop(state);
+        let beacons = beacons.iter().map(|(to, beacon)| (*to, envelope(store, *to, beacon))).collect();
+        LivenessTick { links, beacons, was_hung }
     }
 
     /// Handles a message for region 0. Ignores it unless it is a beacon.
@@ -260,14 +264,8 @@ impl State {
         }
     }
 
-    /// Counts a round of silence for all shards, publishes the links, and returns the beacons of store `own`.
-    fn run_round(
-        &mut self,
-        own: StoreId,
-        config: &ShardConfig,
-        now: Instant,
-        clocks: Option<Clocks>,
-    ) -> Vec<(StoreId, RaftMessage)> {
+    /// Counts a round of silence for all shards, publishes the links, and returns the beacons.
+    fn run_round(&mut self, config: &ShardConfig, now: Instant, clocks: Option<Clocks>) -> Vec<(StoreId, Beacon)> {
         // A little less than a tick, so that a shard whose ticks jitter runs every round.
         self.next_round = now + config.tick * 9 / 10;
         if self.incarnation == 0 {
@@ -306,7 +304,7 @@ impl State {
                     lacks_pd: Some(self.cores_without_pd > 0),
                     promises: renewal.clone().filter(|_| is_heard).map(|renewal| link.promises.update(renewal)),
                 };
-                beacons.push((*store, envelope(own, *store, &beacon)));
+                beacons.push((*store, beacon));
             }
         }
         self.published = Arc::new(self.links.clone());

@@ -7,6 +7,10 @@ pub(crate) mod liveness;
 pub(crate) mod log_latency;
 pub(crate) mod promises;
 
+// The model tests compile `promises` with other versions of these two.
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+
 pub(crate) use links::{Links, RemoteShard, Session};
 pub(crate) use log_latency::LogWrites;
 pub(crate) use promises::{Promise, PromiseRecord};

@@ -13,11 +13,13 @@
 //! A follower may withdraw its promise at any time. Every later beacon carries the withdrawal or confirms nothing, so
 //! only the renewals that arrived before it can support a lease. The follower treats the last of them as a heartbeat.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::VecDeque;
+use std::sync::Arc;
 
 use base::{Instant, RegionId};
 use executor::Clocks;
+
+use super::{ArcSwap, Mutex};
 
 /// A beacon carries at most this many changes, about 40 KB.
 const CHANGES_PER_BEACON: usize = 2048;
@@ -104,17 +106,13 @@ struct Given {
     is_over: bool,
 }
 
-/// This store's copy of the promises of another.
-#[derive(Debug, Default)]
+/// This store's copy of the promises of another. It is published whole, so an older one only equals a late beacon.
+#[derive(Clone, Debug, Default)]
 struct Received {
     next: Position,
-    promises: BTreeMap<RegionId, PromiseRecord>,
+    promises: imbl::OrdMap<RegionId, PromiseRecord>,
     /// When the last confirmed renewal for each local shard was sent.
     renewed_at: Vec<Option<Clocks>>,
-}
-
-fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Given {
@@ -171,19 +169,20 @@ impl Received {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Promises {
     given: Arc<Mutex<Given>>,
-    received: Arc<Mutex<Received>>,
+    /// Only the instance in `Liveness` writes it.
+    received: Arc<ArcSwap<Received>>,
 }
 
 impl Promises {
     /// Makes a promise, which replaces any earlier one for its region.
     pub(crate) fn give(&self, record: PromiseRecord) -> Promise {
-        lock(&self.given).push(record);
+        self.given.lock().push(record);
         Promise { given: self.given.clone(), record }
     }
 
     /// Returns whether new promises should wait, so that beacons can carry all changes and thus renew the others.
     pub(crate) fn is_backlogged(&self) -> bool {
-        lock(&self.given).changes.len() >= CHANGES_PER_BEACON / 2
+        self.given.lock().changes.len() >= CHANGES_PER_BEACON / 2
     }
 
     /// Returns whether `promise` belongs to the current session.
@@ -193,7 +192,7 @@ impl Promises {
 
     /// Returns the time from which a lease may count, if the other store has made this promise.
     pub(crate) fn lease_start(&self, record: PromiseRecord) -> Option<Clocks> {
-        let received = lock(&self.received);
+        let received = self.received.load();
         received.promises.get(&RegionId(record.region)).filter(|promised| **promised == record)?;
         *received.renewed_at.get(record.shard as usize)?
     }
@@ -201,19 +200,19 @@ impl Promises {
     /// Forgets the promises in both directions, because the other store runs in another process.
     pub(super) fn restart(&mut self) {
         self.start_session();
-        *lock(&self.received) = Received::default();
+        self.received.store(Arc::default());
     }
 
     fn start_session(&mut self) {
-        lock(&self.given).end();
-        let first = Position { session: lock(&self.given).first.session + 1, index: 0 };
+        self.given.lock().end();
+        let first = Position { session: self.given.lock().first.session + 1, index: 0 };
         self.given = Arc::new(Mutex::new(Given { first, ..Given::default() }));
     }
 
     /// Returns the part of the next beacon.
     pub(super) fn update(&self, renewal: Renewal) -> Update {
-        let wanted = lock(&self.received).next;
-        let given = lock(&self.given);
+        let wanted = self.received.load().next;
+        let given = self.given.lock();
         let changes = given.changes.iter().take(CHANGES_PER_BEACON).copied().collect();
         let confirmed = given.last_renewal.clone().filter(|_| given.changes.len() <= CHANGES_PER_BEACON);
         Update { renewal, wanted, first: given.first, changes, confirmed }
@@ -221,8 +220,10 @@ impl Promises {
 
     /// Handles the part of a beacon that was meant for this process.
     pub(super) fn receive(&mut self, update: Update, now: Instant) {
-        lock(&self.received).apply(&update);
-        let mut given = lock(&self.given);
+        let mut received = Received::clone(&self.received.load());
+        received.apply(&update);
+        self.received.store(Arc::new(received));
+        let mut given = self.given.lock();
         given.acknowledge(update.wanted);
         if given.is_over {
             drop(given);
@@ -245,13 +246,13 @@ impl Promise {
         let (given, shard) = (self.given.clone(), self.record.shard);
         // Another core may receive a renewal until the withdrawal is recorded.
         drop(self);
-        *lock(&given).renewed_at.get(shard as usize)?
+        *given.lock().renewed_at.get(shard as usize)?
     }
 }
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        lock(&self.given).push(PromiseRecord { region: self.record.region, ..PromiseRecord::default() });
+        self.given.lock().push(PromiseRecord { region: self.record.region, ..PromiseRecord::default() });
     }
 }
 

@@ -188,9 +188,10 @@ impl LogWriter {
         let (Shard { ctx, flow, inbox, .. }, now) = (&*self.shard, self.written_at());
         let (delays, reported_at) = &mut *self.delays.borrow_mut();
         delays.record(waited, bytes as u64);
-        if now.since(*reported_at) >= REPORT_INTERVAL {
-            *reported_at = now;
-            ctx.resources.disk_budget.report(now, &std::mem::take(delays), flow.debt_percent(ctx, inbox));
+        if now.since(*reported_at) >= REPORT_INTERVAL
+            && ctx.resources.disk_budget.report(now, delays, flow.debt_percent(ctx, inbox))
+        {
+            (*delays, *reported_at) = (Default::default(), now);
         }
     }
 

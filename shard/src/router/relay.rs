@@ -11,13 +11,15 @@ mod tests;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use base::{CoreId, Instant, StoreId};
 use bytes::Bytes;
 use executor::{Class, MailboxReceiver, MailboxSender};
+use parking_lot::Mutex;
 use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Channel, LocalFuture, Metadata, Status, Streams};
 
@@ -53,8 +55,8 @@ struct Owner {
     waiting_since: AtomicU64,
     /// Bytes of the messages that are on their way to this core.
     relayed_bytes: AtomicUsize,
-    /// Bytes of appends in its queue for each store.
-    queued_bytes: Mutex<BTreeMap<StoreId, Arc<AtomicUsize>>>,
+    /// Bytes of appends in its queue for each store. Only the owner adds a store.
+    queued_bytes: ArcSwap<BTreeMap<StoreId, Arc<AtomicUsize>>>,
 }
 
 /// The owners of a node's connections to other stores.
@@ -77,7 +79,7 @@ impl ConnectionOwners {
                 receiver: Some(receiver).into(),
                 waiting_since: 0.into(),
                 relayed_bytes: 0.into(),
-                queued_bytes: Mutex::default(),
+                queued_bytes: ArcSwap::default(),
             }
         };
         let groups = if config.raft_connections == 0 { (cores / 8).clamp(2, 4) } else { config.raft_connections };
@@ -126,7 +128,7 @@ impl Relay {
     /// Starts serving the other cores, for as long as `core` runs. Call it once per core.
     pub fn start(core: CoreId, node: Arc<ConnectionOwners>, client: RaftClient) -> Relay {
         let relay = Relay { core: core.0.into(), node, client, batches: Rc::default() };
-        let receiver = relay.node.owners[relay.core].receiver.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let receiver = relay.node.owners[relay.core].receiver.lock().take();
         executor::spawn_local(Class::Raft, relay.clone().serve(receiver.expect("a core starts once")));
         relay
     }
@@ -149,11 +151,13 @@ impl Relay {
 
     fn send_for_other_core(&self, batch: Batch) {
         let (own, bytes) = (&self.node.owners[self.core], bytes_of(&batch));
-        let mut gauges = own.queued_bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut gauges = own.queued_bytes.load_full();
         for (store, _) in &batch {
-            gauges.entry(*store).or_insert_with(|| self.client.queue_gauge(*store));
+            if !gauges.contains_key(store) {
+                Arc::make_mut(&mut gauges).insert(*store, self.client.queue_gauge(*store));
+                own.queued_bytes.store(gauges.clone());
+            }
         }
-        drop(gauges);
         batch.into_iter().for_each(|(store, message)| self.client.send_raft(store, message));
         own.relayed_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -221,7 +225,7 @@ impl Transport for Relay {
             return self.client.queued_bytes(store);
         }
         let Owner { relayed_bytes, queued_bytes, .. } = &self.node.owners[owner];
-        let gauges = queued_bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let gauges = queued_bytes.load();
         relayed_bytes.load(Ordering::Relaxed) + gauges.get(&store).map_or(0, |bytes| bytes.load(Ordering::Relaxed))
     }
 }

@@ -1,9 +1,10 @@
 //! The CPU limit of the requests that TiDB's resource control marks as background tasks.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use base::Instant;
 
 /// Writes delay reads by at most this long. They never wait, so their debt has no other bound.
@@ -11,67 +12,55 @@ const WRITE_DEBT_MAX: Duration = Duration::from_secs(5);
 
 /// The limit that all cores of a node share.
 #[derive(Default)]
-pub struct BackgroundLimit {
-    state: Mutex<State>,
-    /// Whether any task type is listed. Otherwise the cores need not share the lock.
-    is_set: AtomicBool,
-}
+pub struct BackgroundLimit(ArcSwap<State>);
 
 #[derive(Default)]
 struct State {
     task_types: Vec<String>,
     /// In percent of one CPU; 0 means unlimited.
     percent: u64,
-    /// When the limit has caught up with the CPU time used so far.
-    paid_at: Instant,
+    /// When the limit has caught up with the CPU time used so far, as the nanoseconds of an instant.
+    paid_at: AtomicU64,
 }
 
 impl State {
-    fn paid_after(&self, started: Instant, cpu: Duration) -> Instant {
-        let time = (cpu * 100).checked_div(u32::try_from(self.percent).unwrap_or(u32::MAX));
-        time.map_or(self.paid_at, |time| self.paid_at.max(started) + time)
+    /// Adds the time that `cpu` takes under the limit, but no further than `latest`.
+    fn charge(&self, started: Instant, cpu: Duration, latest: Instant) {
+        let Some(time) = (cpu * 100).checked_div(u32::try_from(self.percent).unwrap_or(u32::MAX)) else { return };
+        let later = |paid_at| Some((Instant(paid_at).max(started) + time).min(latest).0).filter(|new| *new > paid_at);
+        let _ = self.paid_at.fetch_update(Relaxed, Relaxed, later);
     }
 }
 
 impl BackgroundLimit {
     /// Limits the tasks of these types to `percent` of one CPU together; 0 means unlimited.
     pub fn set(&self, task_types: Vec<String>, percent: u64) {
-        let mut state = self.state();
+        let state = self.0.load();
         if (&state.task_types, state.percent) != (&task_types, percent) {
             tracing::info!(?task_types, percent, "the limit of background tasks has changed");
-            self.is_set.store(!task_types.is_empty(), Ordering::Relaxed);
-            *state = State { task_types, percent, paid_at: Instant::default() };
+            self.0.store(Arc::new(State { task_types, percent, paid_at: AtomicU64::new(0) }));
         }
     }
 
     /// Returns whether a request is a background task. Its source ends in its type, as in `internal_ddl`.
     pub fn applies_to(&self, request_source: &str) -> bool {
-        self.is_set.load(Ordering::Relaxed)
-            && request_source
-                .rsplit_once('_')
-                .is_some_and(|(_, own)| self.state().task_types.iter().any(|name| name == own))
+        request_source.rsplit_once('_').is_some_and(|(_, own)| self.0.load().task_types.iter().any(|name| name == own))
     }
 
     /// Records a job that has `started` then, and has used `cpu`.
     pub fn charge(&self, started: Instant, cpu: Duration) {
-        let mut state = self.state();
-        state.paid_at = state.paid_after(started, cpu);
+        self.0.load().charge(started, cpu, Instant(u64::MAX));
     }
 
     /// Records a transactional write. Its task pays with its next read: a write that waited would keep its transaction's
     /// locks for longer, and foreground requests would wait for those.
     pub fn charge_write(&self, now: Instant, cpu: Duration) {
-        let mut state = self.state();
-        state.paid_at = state.paid_at.max(state.paid_after(now, cpu).min(now + WRITE_DEBT_MAX));
+        self.0.load().charge(now, cpu, now + WRITE_DEBT_MAX);
     }
 
     /// Returns the earliest start of the next job.
     pub fn next_start(&self) -> Instant {
-        self.state().paid_at
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        Instant(self.0.load().paid_at.load(Relaxed))
     }
 }
 

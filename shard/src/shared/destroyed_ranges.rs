@@ -1,7 +1,8 @@
 //! The ranges of recent `UnsafeDestroyRange` requests, as all cores see them. The server records and stores them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use proto::metapb;
 
 /// A destroyed range, on disk and in Raft snapshots. The encoded keys are in hexadecimal, which keeps their order.
@@ -44,35 +45,29 @@ const SNAPSHOT_BYTES_MAX: usize = 1 << 20;
 
 /// A node's destroyed ranges.
 #[derive(Default)]
-pub struct DestroyedRanges(Mutex<Arc<[DestroyedRange]>>);
+pub struct DestroyedRanges(ArcSwap<Vec<DestroyedRange>>);
 
 impl DestroyedRanges {
     /// Replaces all ranges.
     pub fn publish(&self, ranges: &[DestroyedRange]) {
-        let ranges = ranges.into();
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = ranges;
+        self.0.store(Arc::new(ranges.into()));
     }
 
     /// Returns whether an encoded key is in one of the ranges.
     pub fn contains(&self, key: &[u8]) -> bool {
         let key = hex::encode_upper(key);
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .any(|range| range.start_key <= key && key < range.end_key)
+        self.0.load().iter().any(|range| range.start_key <= key && key < range.end_key)
     }
 
     /// Returns whether a part of the encoded range `[start, end)` is known to have been destroyed after `ts`.
     pub fn has_any_after(&self, start: &[u8], end: &[u8], ts: u64) -> bool {
-        let (all, [start, end]) =
-            (self.0.lock().unwrap_or_else(PoisonError::into_inner).clone(), [start, end].map(hex::encode_upper));
+        let (all, [start, end]) = (self.0.load(), [start, end].map(hex::encode_upper));
         all.iter().any(|range| range.ts() > ts && range.overlaps(&start, &end))
     }
 
     /// Returns the ranges whose data a snapshot of `region` may lack.
     pub(crate) fn for_snapshot(&self, region: &metapb::Region) -> Vec<DestroyedRange> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let all = self.0.load();
         let (start, end) = (hex::encode_upper(&region.start_key), hex::encode_upper(&region.end_key));
         let mut room = SNAPSHOT_BYTES_MAX;
         let fits = |range: &&DestroyedRange| {

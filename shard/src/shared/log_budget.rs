@@ -6,10 +6,10 @@
 //! after a while. It is derived only from windows without one, so a wrong guess cannot lower it step by step.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use base::Instant;
+use parking_lot::Mutex;
 
 /// Larger writes are limited by bandwidth. They neither count nor wait.
 pub(crate) const SMALL_WRITE_BYTES: usize = 128 << 10;
@@ -81,8 +81,9 @@ impl LogBudget {
         if now.since(samples.reported_at) < REPORT_INTERVAL {
             return;
         }
+        // While another core reports, the samples wait for the next write.
+        let Some(mut observer) = self.observer.try_lock() else { return };
         samples.reported_at = now;
-        let mut observer = self.observer.lock().unwrap_or_else(PoisonError::into_inner);
         samples.durations.drain(..).for_each(|(took, busy)| observer.add(took, busy, now));
         if let Some(interval) = observer.close_window(now) {
             self.interval.store(interval.as_nanos() as u64, Ordering::Relaxed);
@@ -172,5 +173,16 @@ mod tests {
                 .for_each(|_| observer.add(Duration::from_millis(3), Duration::from_millis(busy_millis), Instant(0)));
             assert_eq!(observer.close_window(Instant(0) + WINDOW).is_some(), is_limited);
         }
+    }
+
+    #[test]
+    fn samples_are_kept_while_another_core_reports() {
+        let (budget, mut samples) = (LogBudget::default(), WriteSamples::default());
+        let mut write = || budget.record(&mut samples, QUEUE_DELAY, Duration::ZERO, Instant(0) + REPORT_INTERVAL);
+        let other = budget.observer.lock();
+        write();
+        drop(other);
+        write();
+        assert_eq!(budget.observer.lock().window.writes, 2);
     }
 }

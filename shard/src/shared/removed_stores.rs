@@ -1,8 +1,8 @@
 //! The stores that were removed from the cluster, and whose Raft messages a node refuses.
 
 use std::collections::BTreeSet;
-use std::sync::{PoisonError, RwLock};
 
+use arc_swap::ArcSwap;
 use base::StoreId;
 use proto::metapb;
 use proto::rpc::{Code, Status};
@@ -11,17 +11,19 @@ const REFUSAL: &str = "the sending store was removed from the cluster";
 
 /// The stores that this node knows to be removed. A store never returns to the cluster under its old id.
 #[derive(Debug, Default)]
-pub struct RemovedStores(RwLock<BTreeSet<StoreId>>);
+pub struct RemovedStores(ArcSwap<BTreeSet<StoreId>>);
 
 impl RemovedStores {
     /// Refuses the messages of `store` from now on.
     pub fn insert(&self, store: StoreId) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(store);
+        if !self.contains(store) {
+            self.0.rcu(|known| BTreeSet::from_iter(known.iter().copied().chain([store])));
+        }
     }
 
     /// Returns whether `store` is known to be removed.
     pub fn contains(&self, store: StoreId) -> bool {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&store)
+        self.0.load().contains(&store)
     }
 
     /// Checks the sender of a Raft message or snapshot.
