@@ -5,13 +5,11 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use crossbeam_queue::ArrayQueue;
-use futures_util::task::AtomicWaker;
-
+use super::primitives::{ArrayQueue, AtomicBool, AtomicU64, AtomicUsize, AtomicWaker, Mutex, MutexGuard, fence};
 use super::remote_wake::RemoteWaker;
 
 /// Creates a channel that holds up to `capacity` messages (at least 1), with many senders and one receiver.
@@ -87,7 +85,7 @@ impl<T> Shared<T> {
         }
     }
 
-    fn waiters(&self) -> std::sync::MutexGuard<'_, VecDeque<(u64, Waker)>> {
+    fn waiters(&self) -> MutexGuard<'_, VecDeque<(u64, Waker)>> {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

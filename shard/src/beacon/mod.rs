@@ -5,6 +5,10 @@
 pub(crate) mod links;
 pub(crate) mod liveness;
 pub(crate) mod log_latency;
+#[cfg(test)]
+mod model_tests;
+#[cfg(test)]
+mod promise_tests;
 pub(crate) mod promises;
 
 // The model tests compile `promises` with other versions of these two.

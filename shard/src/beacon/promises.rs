@@ -22,9 +22,9 @@ use executor::Clocks;
 use super::{ArcSwap, Mutex};
 
 /// A beacon carries at most this many changes, about 40 KB.
-const CHANGES_PER_BEACON: usize = 2048;
+pub(super) const CHANGES_PER_BEACON: usize = 2048;
 /// More unacknowledged changes end the session, and with it all of its promises.
-const CHANGES_MAX: usize = 1 << 17;
+pub(super) const CHANGES_MAX: usize = 1 << 17;
 
 /// What a follower has promised, and to whom. In a withdrawal, only `region` is set.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -255,6 +255,3 @@ impl Drop for Promise {
         self.given.lock().push(PromiseRecord { region: self.record.region, ..PromiseRecord::default() });
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,9 +1,7 @@
 //! Wake-ups from other threads. This inbox is a core's queue of woken tasks, and is unrelated to a shard's inbox.
 //!
-//! The waking thread pushes the task's ID and then reads the `sleeping` flag. The core sets the flag and then reads the
-//! queue. Each side has a fence between its two steps, so at least one sees the other and no wake-up is lost. Only a
-//! sleeping core is notified. Another core sends it a message from ring to ring if the kernel supports that, and any
-//! other thread writes to an eventfd.
+//! Only a sleeping core is notified. Another core sends it a message from ring to ring if the kernel supports that, and
+//! any other thread writes to an eventfd.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,23 +10,21 @@ use std::io::{self, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::AtomicBool;
 
-use crossbeam_queue::SegQueue;
 use io_uring::opcode;
 use io_uring::squeue::Flags;
 use io_uring::types::Fd;
 
 use super::ring::{Completion, Handler, IGNORED, Ring};
+use crate::sync::wake_queue::WakeQueue;
 use crate::system::clock::Stopwatch;
 use crate::system::ring_setup::RingMode;
 use crate::types::metrics::add;
 
 /// A core's queue of remote wake-ups, shared with other threads.
 pub(super) struct Inbox {
-    /// The IDs of woken tasks, each at most once.
-    tasks: SegQueue<(usize, Arc<AtomicBool>)>,
-    sleeping: AtomicBool,
+    tasks: WakeQueue,
     eventfd: File,
     /// The core's ring, if other rings can post completions to it.
     ring: Option<OwnedFd>,
@@ -37,12 +33,7 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Wakes `task`, unless `is_queued` shows that it is already in the queue.
     pub(super) fn wake(self: &Arc<Inbox>, task: usize, is_queued: &Arc<AtomicBool>) {
-        if is_queued.swap(true, Ordering::AcqRel) {
-            return;
-        }
-        self.tasks.push((task, Arc::clone(is_queued)));
-        fence(Ordering::SeqCst);
-        if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::AcqRel) {
+        if self.tasks.push(task, is_queued) {
             self.notify();
         }
     }
@@ -113,7 +104,7 @@ impl InboxReader {
         // SAFETY: the kernel has just created the descriptor, and nothing else owns it.
         let eventfd = unsafe { File::from_raw_fd(eventfd) };
         let target = (ring.mode() == RingMode::Full).then(|| ring.duplicate_fd()).transpose()?;
-        let inbox = Inbox { tasks: SegQueue::new(), sleeping: AtomicBool::new(false), eventfd, ring: target };
+        let inbox = Inbox { tasks: WakeQueue::default(), eventfd, ring: target };
         Ok(Rc::new(InboxReader { inbox: Arc::new(inbox), counter: Cell::new(0), ring: Rc::clone(ring) }))
     }
 
@@ -134,24 +125,19 @@ impl InboxReader {
 
     /// Marks the core as sleeping. Returns false if a task was woken and the core must not sleep.
     pub(super) fn prepare_sleep(&self) -> bool {
-        self.inbox.sleeping.store(true, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
-        self.is_empty()
+        self.inbox.tasks.prepare_sleep()
     }
 
     pub(super) fn finish_sleep(&self) {
-        self.inbox.sleeping.store(false, Ordering::Relaxed);
+        self.inbox.tasks.finish_sleep();
     }
 
     /// Passes the ids of the woken tasks to `schedule`.
     pub(super) fn drain(&self, mut schedule: impl FnMut(usize)) {
-        for _ in 0..self.inbox.tasks.len() {
-            let Some((task, is_queued)) = self.inbox.tasks.pop() else { return };
-            // A swap, not a store: it acquires the writes of any thread that found the flag already set.
-            is_queued.swap(false, Ordering::AcqRel);
+        self.inbox.tasks.drain(|task| {
             add(&self.ring.metrics().remote_wakes_total, 1);
             schedule(task);
-        }
+        });
     }
 }
 

@@ -1,6 +1,9 @@
-use base::Prng;
+use std::collections::VecDeque;
 
-use super::*;
+use base::{Instant, Prng};
+use executor::Clocks;
+
+use super::promises::*;
 
 fn record(region: u64) -> PromiseRecord {
     PromiseRecord { region, peer: 9, term: 6, shard: (region % 2) as u32 }
