@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use super::Value;
 
-/// Upper bounds of the buckets, in microseconds.
-const BOUNDS: [u64; 12] = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 50_000, 200_000, 1_000_000, 10_000_000];
+/// Upper bounds of the buckets, in microseconds. Each is at most twice the one before, which bounds the error of a
+/// quantile. Dashboards name bounds, so none may be removed.
+const BOUNDS: [u64; 22] = [
+    50, 100, 200, 300, 500, 1_000, 2_000, 3_000, 5_000, 10_000, 20_000, 30_000, 50_000, 100_000, 200_000, 300_000,
+    500_000, 1_000_000, 2_000_000, 3_000_000, 5_000_000, 10_000_000,
+];
 
 /// The latencies that one core has observed, in buckets from 50 µs to 10 s.
 #[derive(Debug, Default)]
@@ -114,5 +118,12 @@ mod tests {
         let sizes = SizeHistogram::<4, 3>::default();
         [0, 4, 5, 16, 17].into_iter().for_each(|size| sizes.observe(size));
         assert_eq!(sizes.read(), Value::Histogram(vec![(4.0, 2), (8.0, 3), (16.0, 4)], 5, 42.0));
+    }
+
+    #[test]
+    fn latency_bounds_at_most_double_and_include_the_released_ones() {
+        assert!(BOUNDS.windows(2).all(|pair| pair[0] < pair[1] && pair[1] <= 2 * pair[0]));
+        let released = [50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 50_000, 200_000, 1_000_000, 10_000_000];
+        assert!(released.iter().all(|bound| BOUNDS.contains(bound)));
     }
 }

@@ -14,7 +14,7 @@ const SLOW_REQUESTS_MAX: usize = 200;
 const SLOW_REQUESTS_PER_REPORT: usize = 16;
 /// Larger descriptions of a slow request, and further buckets, are ignored.
 const SLOW_REQUEST_BYTES_MAX: usize = 2048;
-const BUCKETS_MAX: usize = 64;
+const BUCKETS_MAX: usize = 1024;
 
 /// Requests per second by latency bucket. The key is the bucket's upper bound in microseconds.
 #[derive(Clone, Debug, Default)]
@@ -92,10 +92,20 @@ impl Requests {
     pub(crate) fn record(&mut self, now: Instant, heartbeat: CoreHeartbeatRequest) {
         let interval = Duration::from_millis(heartbeat.interval_ms.clamp(1, 3_600_000));
         let (mut report, mut slow) = (Report { expires: now + interval + GRACE, ..Report::default() }, Vec::new());
+        let per_second = |count: u64| count as f64 / interval.as_secs_f64();
+        for bucket in heartbeat.cores.iter().flat_map(|core| &core.requests).flat_map(|stats| &stats.latencies) {
+            // The empty bucket below leaves nothing to interpolate.
+            let exact = |count| {
+                [(bucket.latency_us.saturating_sub(1), 0.0), (bucket.latency_us, per_second(count))].into_iter()
+            };
+            report.reads.add(exact(bucket.reads));
+            report.writes.add(exact(bucket.writes));
+        }
+        let is_coarse = report.reads.0.is_empty();
         for (core, stats) in heartbeat.cores.into_iter().filter_map(|core| Some((core.core, core.requests?))) {
             for (rates, counts) in [(&mut report.reads, &stats.reads), (&mut report.writes, &stats.writes)] {
                 let bounds = stats.bounds_us.iter().copied().chain([u64::MAX]);
-                rates.add(bounds.zip(counts.iter().map(|count| *count as f64 / interval.as_secs_f64())));
+                rates.add(bounds.zip(counts.iter().copied().map(per_second)).filter(|_| is_coarse));
             }
             let is_small = |request: &SlowRequest| prost::Message::encoded_len(request) <= SLOW_REQUEST_BYTES_MAX;
             let requests = stats.slow_requests.into_iter().filter(is_small);
@@ -173,5 +183,15 @@ mod tests {
             requests.sample(Instant(0), UnixTime(0));
         }
         assert_eq!((requests.slow.len(), requests.points.len()), (SLOW_REQUESTS_MAX, POINTS_MAX));
+    }
+
+    #[test]
+    fn fine_buckets_replace_the_coarse_ones() {
+        let latencies = vec![proto::corepb::LatencyBucket { latency_us: 320, reads: 200, writes: 0 }];
+        let mut requests = Requests::default();
+        requests.record(Instant(0), heartbeat(1, RequestStats { latencies, ..reads([0, 200, 0]) }));
+        requests.sample(Instant(0), UnixTime(0));
+        let Summary { rate, p50_us, p99_us } = requests.points[0].reads;
+        assert_eq!((rate, [p50_us, p99_us].map(|us| us.map(f64::ceil))), (100.0, [Some(320.0); 2]));
     }
 }

@@ -9,9 +9,10 @@ use proto::tipb::ScalarFuncSig;
 
 use super::backup_metrics::BackupMetrics;
 use super::cdc_metrics::CdcMetrics;
+use super::recent_latencies::RecentLatencies;
 use super::tikv_metrics::{TIKV, TikvMetrics, storage_command};
 use crate::TikvService;
-use crate::state::admission::Admission;
+use crate::state::admission::{Admission, is_read};
 use crate::types::command;
 use crate::types::stage::Stage;
 use crate::types::tracker::Tracker;
@@ -26,6 +27,7 @@ struct PerCommand {
     /// Calls that got no regular response, by tag.
     failed_calls: RefCell<BTreeMap<u32, u64>>,
     tikv: TikvMetrics,
+    recent: RecentLatencies,
 }
 
 base::metrics! {
@@ -122,8 +124,13 @@ impl ServiceMetrics {
         let Some(latencies) = command::index(tag).map(|index| &self.commands.latencies[index]) else { return };
         let (elapsed, stages) = (now.since(tracker.arrived), tracker.all_stages());
         latencies.observe(elapsed, requests as u64);
+        self.commands.recent.record(is_read(tag), elapsed, requests as u64);
         stages.iter().for_each(|(index, time)| self.commands.stages[index].observe(time, requests as u64));
         self.tikv().observe(tag, requests as u64, tracker, now);
+    }
+
+    pub(super) fn recent_latencies(&self) -> &RecentLatencies {
+        &self.commands.recent
     }
 
     pub(crate) fn tikv(&self) -> &TikvMetrics {

@@ -11,6 +11,7 @@ pub(crate) mod intake;
 pub(crate) mod log_follower;
 pub(crate) mod metrics;
 pub(crate) mod pd_clock;
+mod recent_latencies;
 pub(crate) mod request_stats;
 pub(crate) mod stale_reads;
 pub(crate) mod tikv_metrics;

@@ -60,7 +60,8 @@ impl TikvService {
             totals.iter_mut().zip(before).for_each(|(total, before)| *total -= before);
         }
         let [reads, writes] = totals;
-        corepb::RequestStats { bounds_us, reads, writes, slow_requests: self.request_stats.slow.take() }
+        let latencies = self.metrics.recent_latencies().take();
+        corepb::RequestStats { bounds_us, reads, writes, latencies, slow_requests: self.request_stats.slow.take() }
     }
 }
 

@@ -77,7 +77,7 @@ async fn report_cores(coordinator: &Coordinator, cores: &[CoreLoad], busy_before
         header: None,
         store_id: host.node.store.0,
         interval_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
-        cores: cores.iter().enumerate().map(describe).collect(),
+        cores: merge_latencies(cores.iter().enumerate().map(describe).collect()),
         results,
     };
     match pd.core_heartbeat(request).await {
@@ -118,4 +118,17 @@ fn check_load(coordinator: &Coordinator, cores: &[CoreLoad]) {
         coordinator.balancer.proposal.set(Some(proposal));
         coordinator.balancer.wake();
     }
+}
+
+/// Adds up the latency buckets in the first core, because PD's one thread would have to do that for all nodes.
+fn merge_latencies(mut cores: Vec<corepb::CoreLoad>) -> Vec<corepb::CoreLoad> {
+    let mut sums = std::collections::BTreeMap::new();
+    for bucket in cores.iter_mut().flat_map(|core| &mut core.requests).flat_map(|stats| stats.latencies.drain(..)) {
+        let sum = sums.entry(bucket.latency_us).or_insert(corepb::LatencyBucket { reads: 0, writes: 0, ..bucket });
+        (sum.reads, sum.writes) = (sum.reads + bucket.reads, sum.writes + bucket.writes);
+    }
+    if let Some(stats) = cores.iter_mut().find_map(|core| core.requests.as_mut()) {
+        stats.latencies.extend(sums.into_values());
+    }
+    cores
 }
