@@ -3,6 +3,7 @@
 //!
 //! This crate does no I/O, reads no clock and has no dependencies.
 
+mod cancellation;
 pub mod codec;
 pub mod hash;
 mod ids;
@@ -16,6 +17,7 @@ mod time;
 mod timestamp;
 mod token_bucket;
 
+pub use cancellation::{CancelOnDrop, Cancellation};
 pub use ids::{ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 pub use prng::Prng;
 pub use time::{Instant, UnixTime};

@@ -34,6 +34,6 @@ pub mod types;
 
 pub use error::{Error, Result, code};
 pub use functions::signatures;
-pub use interrupt::{Interrupt, InterruptOnDrop};
+pub use interrupt::Interrupt;
 pub use task::{ANALYZE, CHECKSUM, DAG, Task};
 pub use types::context::{EvalContext, Flags};

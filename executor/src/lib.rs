@@ -43,6 +43,7 @@ pub use run::{StartError, run_cores, run_one};
 pub use runtime::watchdog::STALL_THRESHOLD;
 pub use sync::mailbox::{Closed, Full, MailboxReceiver, MailboxSender, mailbox};
 pub use sync::notify::{Notified, Notify};
+pub use sync::semaphore::{Permit, Semaphore};
 pub use system::affinity::{sleep_thread, thread_name, with_low_priority, yield_cpu};
 pub use system::allocations::{CountingAllocator, allocations};
 pub use system::buffered_file::{BufferedFile, CachedRead};

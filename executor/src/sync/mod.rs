@@ -4,6 +4,7 @@ pub(crate) mod mailbox;
 pub(crate) mod notify;
 pub(crate) mod oneshot;
 pub(crate) mod remote_wake;
+pub(crate) mod semaphore;
 pub(crate) mod wake_queue;
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
+use base::{Cancellation, ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
 use executor::{MailboxReceiver, MailboxSender};
 use proto::raft_serverpb;
@@ -14,9 +14,7 @@ use slab::Slab;
 
 use crate::raft::observe_stalled;
 use crate::router::control::Control;
-use crate::router::message::{
-    Cancellation, CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply,
-};
+use crate::router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply};
 use crate::router::outbox::Outbox;
 use crate::shared::NodeResources;
 use crate::staging::Parts;

@@ -1,9 +1,6 @@
 //! The contents of a core's mailbox, and one-shot reply channels between cores.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-
-use base::{CoreId, RegionId, ShardId};
+use base::{Cancellation, CoreId, RegionId, ShardId};
 use bytes::Bytes;
 use executor::{MailboxReceiver, MailboxSender};
 
@@ -52,27 +49,6 @@ pub struct RemoteRequest {
     pub body: Bytes,
     /// Given to reads that may take long.
     pub cancellation: Option<Cancellation>,
-}
-
-/// Tells a request in another task, or on another core, that its client has left.
-#[derive(Clone, Debug, Default)]
-pub struct Cancellation(Arc<AtomicBool>);
-
-impl Cancellation {
-    /// Returns whether the request should stop.
-    pub fn is_cancelled(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Cancels the requests that share its [`Cancellation`] when it is dropped.
-#[derive(Default)]
-pub struct CancelOnDrop(pub Cancellation);
-
-impl Drop for CancelOnDrop {
-    fn drop(&mut self) {
-        self.0.0.store(true, Ordering::Relaxed);
-    }
 }
 
 /// The times that travel with a request.

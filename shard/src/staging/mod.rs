@@ -20,7 +20,7 @@ use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 use proto::metapb::RegionEpoch;
 
-pub use downloads::{DownloadTurn, Downloads};
+pub use downloads::Downloads;
 pub(crate) use expiry::align_expiry;
 pub(crate) use parts::Parts;
 pub(crate) use store::{IdleFile, StagedFile};

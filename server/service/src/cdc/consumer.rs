@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use base::RegionId;
 use bytes::Bytes;
+use executor::Semaphore;
 use mvcc::txn::TimeStamp;
 use proto::cdcpb::event::Entries;
 
 use super::CdcLimits;
 use super::error::FeedError;
 use super::quota::Account;
-use crate::types::semaphore::Semaphore;
 
 /// The receiver of one subscription. No call waits.
 pub(crate) trait Consumer: Send + Sync {

@@ -22,14 +22,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::TokenBucket;
-use executor::Class;
+use executor::{Class, Semaphore};
 use proto::cdcpb::{ChangeData, ChangeDataEvent, ChangeDataRequest, ChangeDataService};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use shard::CdcConfig;
 
 use crate::TikvService;
 use crate::state::cdc_metrics::CdcMetrics;
-use crate::types::semaphore::Semaphore;
 use quota::NodeQuota;
 use resolver::{Pace, Resolver};
 

@@ -11,7 +11,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use base::{CoreId, Instant};
+use base::{CancelOnDrop, Cancellation, CoreId, Instant};
 use bytes::Bytes;
 use executor::Class;
 use futures_channel::oneshot;
@@ -29,7 +29,7 @@ use crate::types::header::Header;
 use crate::types::response::encode_region_error;
 use crate::types::tracker::Tracker;
 use crate::types::{command, errors, undetermined};
-use shard::{CancelOnDrop, Cancellation, RegionError, RemoteRequest, RemoteResponse, RequestTimes};
+use shard::{RegionError, RemoteRequest, RemoteResponse, RequestTimes};
 
 /// How long a request is retried while its region migrates or the target mailbox is full.
 const REROUTE_LIMIT: Duration = Duration::from_secs(1);

@@ -65,7 +65,7 @@ pub(crate) struct Request {
     /// The earlier of `deadline` and the command's own, once the request has looked up its region.
     effective_deadline: Cell<Option<Instant>>,
     /// Stops a long read whose future is not dropped with its client's call.
-    pub(crate) cancellation: Option<shard::Cancellation>,
+    pub(crate) cancellation: Option<base::Cancellation>,
     /// Known once the request has looked up its region.
     priority: Cell<CommandPri>,
     /// Set for the scans of TiDB's background tasks.
@@ -253,7 +253,7 @@ impl Request {
     pub(crate) fn check_deadline(&self) -> Result<(), RegionError> {
         match self.effective_deadline.get() {
             Some(deadline) if executor::now() >= deadline => Err(RegionError::DeadlineExceeded),
-            _ if self.cancellation.as_ref().is_some_and(shard::Cancellation::is_cancelled) => {
+            _ if self.cancellation.as_ref().is_some_and(base::Cancellation::is_cancelled) => {
                 Err(RegionError::DeadlineExceeded)
             }
             _ => Ok(()),

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use coprocessor::{Interrupt, InterruptOnDrop, Task};
+use coprocessor::{Interrupt, Task};
 use engine::RegionView;
 use executor::Class;
 use futures_util::StreamExt as _;
@@ -89,7 +89,7 @@ impl Request {
     ) -> Outcome<(Box<Task>, Vec<Task>)> {
         let mut waiting = vec![Part { task, positions: 0..PARTS_MAX, split_at_entries: 0 }];
         let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
-        let interrupt = InterruptOnDrop::default();
+        let interrupt = base::CancelOnDrop::default();
         loop {
             for mut part in waiting.drain(..) {
                 self.wait_for_turn().await?;
@@ -100,7 +100,7 @@ impl Request {
                 self.reserve_result(reserved)?;
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
                 let (may_split, view) = (scans + 1 < SCANS_PER_CORE && self.background.is_none(), view.clone());
-                part.task.set_interrupt(interrupt.flag());
+                part.task.set_interrupt(Interrupt(Some(interrupt.0.clone())));
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
                 running.push(self.scan_job(job));
             }

@@ -5,7 +5,6 @@ pub(crate) mod errors;
 pub(crate) mod header;
 pub(crate) mod memory_quota;
 pub(crate) mod response;
-pub(crate) mod semaphore;
 pub(crate) mod stage;
 pub(crate) mod tracker;
 pub(crate) mod undetermined;

@@ -15,12 +15,11 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use base::Instant;
+use base::{CancelOnDrop, Cancellation, Instant};
 use bytes::Bytes;
 use executor::{Class, Notify, Task};
 use proto::rpc::{Code, LocalFuture, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, StoreStatus, tag};
-use shard::{CancelOnDrop, Cancellation};
 
 use super::start::{start_single, start_slice};
 use crate::TikvService;

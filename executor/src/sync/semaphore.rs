@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use executor::{Full, MailboxSender};
+use super::mailbox::{Full, MailboxSender, mailbox};
 
 /// Admits a fixed number of tasks at a time, in the order of their arrival.
-pub(crate) struct Semaphore(Mutex<Queue>);
+pub struct Semaphore(Mutex<Queue>);
 
 struct Queue {
     idle: usize,
@@ -14,22 +14,23 @@ struct Queue {
 }
 
 /// Dropping it admits the next task.
-pub(crate) struct Permit(Option<Arc<Semaphore>>);
+pub struct Permit(Option<Arc<Semaphore>>);
 
 impl Semaphore {
-    pub(crate) fn new(permits: usize) -> Arc<Semaphore> {
+    /// Creates a semaphore that admits `permits` tasks.
+    pub fn new(permits: usize) -> Arc<Semaphore> {
         Arc::new(Semaphore(Mutex::new(Queue { idle: permits, waiters: VecDeque::new() })))
     }
 
     /// Waits for a permit.
-    pub(crate) async fn acquire(self: &Arc<Self>) -> Permit {
+    pub async fn acquire(self: &Arc<Self>) -> Permit {
         let mut receiver = {
             let mut queue = self.queue();
             if queue.idle > 0 {
                 queue.idle -= 1;
                 return Permit(Some(self.clone()));
             }
-            let (sender, receiver) = executor::mailbox(1);
+            let (sender, receiver) = mailbox(1);
             if queue.waiters.len() == queue.waiters.capacity() {
                 queue.waiters.retain(|waiter| !waiter.is_closed());
             }
