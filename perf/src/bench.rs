@@ -60,7 +60,7 @@ pub(crate) struct BenchArgs {
     /// seconds.
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     kills: Option<u32>,
-    /// Number of one-minute rounds; rate and latency targets are judged by their median; default 5 (quick: 1).
+    /// Number of one-minute rounds; the key figures are their medians; default 5 (quick: 1).
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
     /// Random seed for keys and values.
@@ -184,7 +184,7 @@ fn bare_rocksdb(run: &Run) -> Result<Vec<rocks::RocksCase>> {
     run_one(IoChoice::Epoll, move || rocks::measure(run.dir.join("rocks"), run.cpus, run.settings))
 }
 
-/// Runs one round: the cases that the performance targets compare, with half the usual window. The machine and RocksDB
+/// Runs one round: the cases that the key figures compare, with half the usual window. The machine and RocksDB
 /// are each measured right next to the cases whose hardware limit depends most on them.
 fn one_round(run: &Run, io: &str) -> Result<Report> {
     let settings = Settings { window: run.settings.window / 2, ..run.settings };

@@ -6,7 +6,7 @@
 //!     ├── scenarios ── suite ── case ┬ load: workers, with counters sampled before and after
 //!     │                              └ pace: closed or open loop
 //!     ├── calibrate: base costs of the machine and of RocksDB
-//!     └── report ── limits, targets ── html
+//!     └── report ── limits, key_figures ── html
 //! ```
 //!
 //! `headline` and `versus` alternate between builds, and `single` runs one workload against a running cluster.

@@ -47,7 +47,7 @@ pub(crate) struct HeadlineArgs {
     /// Length of an interval of reads in milliseconds. Intervals of other cases are up to 12 times as long.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(20..=600_000))]
     millis: u64,
-    /// Set `basalt.latency-target` of the measured build, but not of the baseline, and judge overload by it.
+    /// Set `basalt.latency-target` of the measured build, but not of the baseline.
     #[arg(long, value_name = "MILLIS", value_parser = clap::value_parser!(u64).range(1..=60_000))]
     latency_target_ms: Option<u64>,
     /// A directory with the program `go-ycsb` and its `workloads`.

@@ -9,7 +9,7 @@ const LEGEND: &str = "\
 Medians over the rounds, with their range. gain: how many times better than the baseline in the same round.\n\
 η: throughput divided by the limit of the measured path. MODEL ERROR: η is above 1, so the limit is wrong.\n";
 
-/// Which direction is better for a figure, and its target if it has one.
+/// Which direction is better for a figure. The bounds appear only in the JSON, whose fields are stable.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Goal {
@@ -105,31 +105,19 @@ impl Row {
         ours.iter().zip(baseline).map(gain).filter(|gain| gain.is_finite()).collect()
     }
 
-    /// Returns the target and whether it was reached. Both are empty if there is nothing to judge.
-    fn verdict(&self) -> (String, &'static str) {
-        let (value, gains) = (median(self.builds.first().cloned().unwrap_or_default()), self.gains());
-        let (target, is_reached) = match self.goal {
-            Goal::Efficiency(_) if value > 1.0 => return (String::new(), MODEL_ERROR),
-            Goal::AtLeast(bound) | Goal::Efficiency(Some(bound)) => (format!("≥ {}", short(bound)), value >= bound),
-            Goal::AtMost(bound) => (format!("≤ {}", short(bound)), value <= bound),
-            Goal::TimesHigher(bound) | Goal::TimesLower(bound) if !gains.is_empty() => {
-                (format!("gain ≥ {}", short(bound)), median(gains) >= bound)
-            }
-            _ => return (String::new(), ""),
-        };
-        (target, if is_reached { "reached" } else { "MISSED" })
+    fn warning(&self) -> &'static str {
+        let value = median(self.builds.first().cloned().unwrap_or_default());
+        if matches!(self.goal, Goal::Efficiency(_)) && value > 1.0 { MODEL_ERROR } else { "" }
     }
 
-    fn cells(&self) -> [(&'static str, String); 6] {
+    fn cells(&self) -> [(&'static str, String); 5] {
         let build = |at: usize| self.builds.get(at).map_or_else(String::new, |values| summary(values));
-        let (target, verdict) = self.verdict();
         [
             ("", self.figure.clone()),
             ("measured", build(0)),
             ("baseline", build(1)),
             ("gain", summary(&self.gains())),
-            ("target", target),
-            ("", verdict.to_owned()),
+            ("", self.warning().to_owned()),
         ]
     }
 }
@@ -149,19 +137,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_is_judged_by_the_median_of_its_rounds() {
-        let (ours, baseline) = (vec![0.2, 0.6, 0.9], vec![0.1, 0.2, 0.9]);
-        for (goal, builds, verdict) in [
-            (Goal::TimesHigher(2.0), vec![ours.clone(), baseline.clone()], "reached"),
-            (Goal::TimesHigher(2.5), vec![ours.clone(), baseline.clone()], "MISSED"),
-            (Goal::TimesLower(2.0), vec![baseline.clone(), ours.clone()], "reached"),
-            (Goal::TimesHigher(2.0), vec![ours.clone()], ""),
-            (Goal::AtMost(0.5), vec![ours.clone(), baseline], "MISSED"),
-            (Goal::Efficiency(Some(0.5)), vec![ours], "reached"),
-            (Goal::Efficiency(Some(0.5)), vec![vec![1.2]], MODEL_ERROR),
-            (Goal::Efficiency(None), vec![vec![1.2]], MODEL_ERROR),
+    fn only_a_median_efficiency_above_1_gets_a_warning() {
+        for (goal, median, warning) in [
+            (Goal::Efficiency(Some(0.5)), 0.4, ""),
+            (Goal::Efficiency(None), 1.2, MODEL_ERROR),
+            (Goal::AtMost(1.0), 1.2, ""),
         ] {
-            assert_eq!(Row { figure: String::new(), goal, builds }.verdict().1, verdict, "{goal:?}");
+            assert_eq!(
+                Row { figure: String::new(), goal, builds: vec![vec![0.1, median, 2.0]] }.warning(),
+                warning,
+                "{goal:?}"
+            );
         }
     }
 

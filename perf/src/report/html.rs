@@ -15,8 +15,8 @@ const TXN_CONCURRENCY: usize = 64;
 
 const HEAD: &str = "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
 <meta name=\"viewport\" content=\"width=device-width\">\n<title>Basalt benchmark report</title>\n<style>\n\
-:root{color-scheme:light dark;--text:#1c2024;--soft:#667;--grid:#dde1e6;--missed:#c8553d}\n\
-@media(prefers-color-scheme:dark){:root{--text:#e3e6ea;--soft:#98a1ab;--grid:#333a42;--missed:#ee8a72}}\n\
+:root{color-scheme:light dark;--text:#1c2024;--soft:#667;--grid:#dde1e6}\n\
+@media(prefers-color-scheme:dark){:root{--text:#e3e6ea;--soft:#98a1ab;--grid:#333a42}}\n\
 body{font:15px/1.5 system-ui,sans-serif;color:var(--text);max-width:1360px;margin:2em auto;padding:0 1.5em}\n\
 h1{font-size:1.5em}h2{font-size:1.1em;margin:2em 0 .4em}p,figcaption{color:var(--soft);white-space:pre-line}\n\
 .plots{display:grid;grid-template-columns:repeat(auto-fit,minmax(440px,1fr));gap:1.5em 2.5em}figure{margin:0}\n\
@@ -25,7 +25,7 @@ svg{width:100%;height:auto}svg text{fill:var(--soft)}\n\
 margin-right:.4em}\n\
 .scroll{overflow-x:auto}table{border-collapse:collapse;font-variant-numeric:tabular-nums;font-size:13px}\n\
 th,td{padding:.2em .8em .2em 0;text-align:right;white-space:nowrap;border-bottom:1px solid var(--grid)}\n\
-th{color:var(--soft);font-weight:500}.text{text-align:left}.missed{color:var(--missed);font-weight:600}\n</style>\n";
+th{color:var(--soft);font-weight:500}.text{text-align:left}\n</style>\n";
 
 pub(crate) fn render(report: &Report) -> String {
     let mut out =
@@ -44,11 +44,7 @@ pub(crate) fn render(report: &Report) -> String {
             out.push_str("<tr>");
             for (column, text) in row.iter().enumerate() {
                 let tag = if number == 0 { "th" } else { "td" };
-                let class = match text.as_str() {
-                    "MISSED" => " class=\"text missed\"",
-                    _ if is_text(column) => " class=\"text\"",
-                    _ => "",
-                };
+                let class = if is_text(column) { " class=\"text\"" } else { "" };
                 let _ = write!(out, "<{tag}{class}>{}</{tag}>", escape(text));
             }
             out.push_str("</tr>\n");

@@ -3,10 +3,10 @@
 mod clusters;
 pub(crate) mod compare;
 pub(crate) mod html;
+mod key_figures;
 pub(crate) mod limits;
 pub(crate) mod plot;
 pub(crate) mod tables;
-mod targets;
 
 use std::fmt::Write as _;
 

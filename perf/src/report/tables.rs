@@ -2,8 +2,8 @@
 
 use crate::calibrate::Calibration;
 use crate::case::{Case, Section};
+use crate::report::key_figures::figures;
 use crate::report::limits::MODEL_ERROR;
-use crate::report::targets::targets;
 use crate::results::Report;
 use crate::table::{Table, grouped, short};
 
@@ -20,7 +20,7 @@ impl Report {
     /// Returns the title, table and legend of every non-empty table.
     pub(crate) fn tables(&self) -> Vec<(&'static str, Table, &'static str)> {
         let tables = vec![
-            ("Targets", self.targets(), TARGET_LEGEND),
+            ("Key figures", self.key_figures(), KEY_FIGURE_LEGEND),
             ("Throughput and latency (µs)", rates(&self.section(Section::Raw)), RATE_LEGEND),
             ("Multi-key raw requests and deletes (µs)", rates(&self.section(Section::Calls)), CALL_LEGEND),
             ("Efficiency relative to the hardware limit", self.efficiency(), EFFICIENCY_LEGEND),
@@ -47,12 +47,17 @@ impl Report {
         tables.into_iter().filter(|(_, table, _)| !table.is_empty()).collect()
     }
 
-    fn targets(&self) -> Table {
-        let mut table = Table::new(&["", "server", "", "measured", "target", "range over rounds"], 3);
-        for target in targets(self) {
-            let (mark, bound) = (target.verdict(), target.bound());
-            let spread = target.spread.map(|both| both.map(short).join(" to ")).unwrap_or_default();
-            table.row(vec![mark.into(), target.server, target.name, short(target.measured), bound, spread]);
+    fn key_figures(&self) -> Table {
+        let mut table = Table::new(&["server", "", "measured", "range over rounds", ""], 2);
+        for figure in figures(self) {
+            let (warning, spread) = (figure.warning(), figure.spread.map(|both| both.map(short).join(" to ")));
+            table.row(vec![
+                figure.server,
+                figure.name,
+                short(figure.measured),
+                spread.unwrap_or_default(),
+                warning.into(),
+            ]);
         }
         table
     }
@@ -296,7 +301,7 @@ quarter of the run to the last; in short runs it includes filling memtables. max
 CPU usage of other processes, and share of time the generator was stalled, in any interval.\n";
 const CORES_LEGEND: &str = "\
 Closed loops over 8 regions, which the node balances over its shards (one per core). The node may use all CPUs.\n";
-const TARGET_LEGEND: &str = "\
+const KEY_FIGURE_LEGEND: &str = "\
 With a range, measured is the median of short rounds that each have their own calibration. The tables below exclude them.\n";
 const OPEN_LEGEND: &str = "\
 Open loop: requests are scheduled at a fixed rate, and latency is measured from the scheduled time. Write loads are sent\n\

@@ -66,7 +66,7 @@ pub(crate) enum Scenario {
     /// Comparison with etcd and Redis, if installed, and with the cluster given by `--tikv`.
     #[value(alias = "peers")]
     Competitors,
-    /// Repeated short rounds of the cases that the targets compare.
+    /// Repeated short rounds of the cases that the key figures compare.
     Rounds,
     /// Resource usage and start time of an empty, idle node.
     Empty,

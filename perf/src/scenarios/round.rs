@@ -1,7 +1,7 @@
-//! A round: only the cases that the targets compare, run on new servers within one minute.
+//! A round: only the cases that the key figures compare, run on new servers within one minute.
 //!
 //! In the full run the two sides of a ratio are minutes apart, and a shared host's speed can double or halve in that
-//! time. Targets are therefore judged by the median of several rounds, each with its own calibration.
+//! time. Each figure is therefore the median of several rounds, each with its own calibration.
 
 use anyhow::Result;
 

@@ -1,4 +1,4 @@
-//! The project's performance targets, evaluated against a run.
+//! The key figures of a run, with which its report begins.
 
 use crate::calibrate::rocks;
 use crate::case::{Case, Section};
@@ -8,65 +8,43 @@ use crate::results::outcomes::{EmptyNode, Overload, SteadyLoad};
 use crate::results::pairs::median;
 use crate::scenarios::{cores, mixed, restart};
 use crate::suite::{PEAK_IN_FLIGHT, RAW_WORKLOADS, TXN_CONCURRENCY};
-use crate::table::short;
 use crate::workload::raw::RawOperation;
 use crate::workload::txn::Kind;
 
-/// Maximum throughput variation under a steady load: standard deviation in percent of the mean.
-const STEADY_SPREAD_MAX: f64 = 2.0;
-/// Maximum memory growth under a steady load, in percent. The goal is zero; the margin allows for fuller memtables.
-const STEADY_GROWTH_MAX: f64 = 5.0;
-
-/// A target and the value measured for it.
+/// A key figure of one server.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Target {
+pub(crate) struct Figure {
     pub(crate) name: String,
     pub(crate) server: String,
     pub(crate) measured: f64,
     /// The minimum and maximum over all rounds, if `measured` is their median.
     pub(crate) spread: Option<[f64; 2]>,
-    pub(crate) bound: f64,
-    /// Whether `bound` is a lower bound.
-    pub(crate) is_lower_bound: bool,
 }
 
-impl Target {
-    pub(crate) fn is_reached(&self) -> bool {
-        if self.is_lower_bound { self.measured >= self.bound } else { self.measured <= self.bound }
-    }
-
-    pub(crate) fn verdict(&self) -> &'static str {
-        match self.is_reached() {
-            true if self.name.ends_with('η') && self.measured > 1.0 => MODEL_ERROR,
-            true => "reached",
-            false => "MISSED",
-        }
-    }
-
-    /// Formats the bound, for example `≥ 0.85`.
-    pub(crate) fn bound(&self) -> String {
-        format!("{} {}", if self.is_lower_bound { '≥' } else { '≤' }, short(self.bound))
+impl Figure {
+    pub(crate) fn warning(&self) -> &'static str {
+        if self.name.ends_with('η') && self.measured > 1.0 { MODEL_ERROR } else { "" }
     }
 }
 
-/// Evaluates every target that the run has the data for, per server. Results from rounds take precedence.
-pub(crate) fn targets(report: &Report) -> Vec<Target> {
-    let in_rounds: Vec<Target> = report.rounds.iter().flat_map(measured_once).collect();
-    let mut targets: Vec<Target> = Vec::new();
-    for target in in_rounds.iter().chain(&measured_once(report)) {
-        let is_same = |other: &Target| other.name == target.name && other.server == target.server;
-        if targets.iter().any(is_same) {
+/// Evaluates every figure that the run has the data for, per server. Results from rounds take precedence.
+pub(crate) fn figures(report: &Report) -> Vec<Figure> {
+    let in_rounds: Vec<Figure> = report.rounds.iter().flat_map(measured_once).collect();
+    let mut figures: Vec<Figure> = Vec::new();
+    for figure in in_rounds.iter().chain(&measured_once(report)) {
+        let is_same = |other: &Figure| other.name == figure.name && other.server == figure.server;
+        if figures.iter().any(is_same) {
             continue;
         }
         let all = in_rounds.iter().filter(|other| is_same(other)).map(|other| other.measured);
         let spread = all.clone().reduce(f64::min).zip(all.clone().reduce(f64::max)).map(Into::into);
-        let measured = if spread.is_some() { median(all.collect()) } else { target.measured };
-        targets.push(Target { measured, spread, ..target.clone() });
+        let measured = if spread.is_some() { median(all.collect()) } else { figure.measured };
+        figures.push(Figure { measured, spread, ..figure.clone() });
     }
-    targets
+    figures
 }
 
-fn measured_once(report: &Report) -> Vec<Target> {
+fn measured_once(report: &Report) -> Vec<Figure> {
     let cases = report.cases.iter().filter(|case| case.section != Section::Competitors).map(|case| &case.server);
     let killed =
         report.failovers.iter().map(|found| &found.server).chain(report.restarts.iter().map(|result| &result.server));
@@ -78,27 +56,19 @@ fn measured_once(report: &Report) -> Vec<Target> {
         }
     }
     let of_servers = servers.into_iter().flat_map(|server| Evaluator { report, server }.all());
-    of_servers.chain(report.empty.iter().flat_map(empty_node_targets)).collect()
+    of_servers.chain(report.empty.iter().flat_map(empty_node_figures)).collect()
 }
 
-fn empty_node_targets(empty: &EmptyNode) -> [Target; 3] {
-    let at_most = |name: &str, measured, bound| {
+fn empty_node_figures(empty: &EmptyNode) -> [Figure; 3] {
+    let figure = |name: &str, measured| {
         let server = format!("{} cores", empty.cores);
-        Target { name: format!("empty node: {name}"), server, measured, spread: None, bound, is_lower_bound: false }
+        Figure { name: format!("empty node: {name}"), server, measured, spread: None }
     };
     [
-        at_most("MiB resident", empty.resident_bytes as f64 / f64::from(1 << 20), 80.0),
-        at_most("% of a CPU", empty.cpus * 100.0, 0.5),
-        at_most("seconds to first response on restart", empty.second_start_millis / 1000.0, 0.5),
+        figure("MiB resident", empty.resident_bytes as f64 / f64::from(1 << 20)),
+        figure("% of a CPU", empty.cpus * 100.0),
+        figure("seconds to first response on restart", empty.second_start_millis / 1000.0),
     ]
-}
-
-fn at_least(bound: f64) -> (f64, bool) {
-    (bound, true)
-}
-
-fn at_most(bound: f64) -> (f64, bool) {
-    (bound, false)
 }
 
 fn ratio(one: Option<f64>, other: Option<f64>) -> Option<f64> {
@@ -111,41 +81,41 @@ struct Evaluator<'a> {
 }
 
 impl Evaluator<'_> {
-    fn all(&self) -> Vec<Target> {
+    fn all(&self) -> Vec<Figure> {
         let (get, put) = (Kind::Get.name(), Kind::OnePhase.name());
         let steady = self.report.steady_loads.iter().find(|load| load.server == self.server);
         let spread = steady.map(|load| load.spread_percent(|interval| interval.operations_per_second));
         let growth = steady.and_then(SteadyLoad::growth_percent);
         let overload = self.report.overloads.iter().find(|overload| overload.server == self.server);
         let over_target = overload.filter(|load| load.target_micros > 0.0).map(|load| load.p99 / load.target_micros);
-        let targets = [
-            ("batched raw get: η", self.eta("raw get, batched"), at_least(0.85)),
-            ("batched raw get: operations/s", self.rate("raw get, batched"), at_least(250_000.0)),
-            ("unary raw get: η", self.eta("raw get, unary"), at_least(0.75)),
-            ("unary raw get: CPU / (echo + RocksDB get)", self.get_over_floor(), at_most(1.5)),
-            ("batched raw put: η", self.eta("raw put, batched"), at_least(0.75)),
-            ("batched raw put: operations/s", self.rate("raw put, batched"), at_least(100_000.0)),
-            ("batched raw put, 3 replicas: η", self.eta("raw put, 3 replicas, batched"), at_least(0.65)),
-            ("killed leader: seconds until every range is writable, p99", self.failover(), at_most(1.0)),
-            ("restart with unflushed data: seconds to first response", self.restart(), at_most(3.0)),
-            ("steady load: spread of operations/s, %", spread, at_most(STEADY_SPREAD_MAX)),
-            ("steady load: memory growth, %", growth, at_most(STEADY_GROWTH_MAX)),
-            ("single raw get: p50 / echo p50", self.over_echo(|latency| latency.p50), at_most(1.5)),
-            ("single raw get: p99 / echo p99", self.over_echo(|latency| latency.p99), at_most(2.0)),
-            ("single raw put: p50 / minimum latency", self.put_over_floor(), at_most(1.3)),
-            ("2× overload: goodput / peak", overload.map(Overload::goodput_share), at_least(0.9)),
-            ("2× overload: p99 of accepted requests / latency target", over_target, at_most(1.0)),
-            ("2× overload: seconds to recover", overload.map(|load| load.recovery_seconds), at_most(2.0)),
-            ("raw get during scans and compactions: p99.9 / baseline", self.background_slowdown(), at_most(2.0)),
-            ("snapshot get: CPU / raw get CPU", self.cpu_ratio(get, "raw get, unary"), at_most(1.5)),
-            ("1PC: CPU / raw put CPU", self.cpu_ratio(put, "raw put, unary"), at_most(2.0)),
-            ("async commit: p50 / 2PC p50", self.commit_ratio(), at_most(0.6)),
+        let figures = [
+            ("batched raw get: η", self.eta("raw get, batched")),
+            ("batched raw get: operations/s", self.rate("raw get, batched")),
+            ("unary raw get: η", self.eta("raw get, unary")),
+            ("unary raw get: CPU / (echo + RocksDB get)", self.get_over_floor()),
+            ("batched raw put: η", self.eta("raw put, batched")),
+            ("batched raw put: operations/s", self.rate("raw put, batched")),
+            ("batched raw put, 3 replicas: η", self.eta("raw put, 3 replicas, batched")),
+            ("killed leader: seconds until every range is writable, p99", self.failover()),
+            ("restart with unflushed data: seconds to first response", self.restart()),
+            ("steady load: spread of operations/s, %", spread),
+            ("steady load: memory growth, %", growth),
+            ("single raw get: p50 / echo p50", self.over_echo(|latency| latency.p50)),
+            ("single raw get: p99 / echo p99", self.over_echo(|latency| latency.p99)),
+            ("single raw put: p50 / minimum latency", self.put_over_floor()),
+            ("2× overload: goodput / peak", overload.map(Overload::goodput_share)),
+            ("2× overload: p99 of accepted requests / latency target", over_target),
+            ("2× overload: seconds to recover", overload.map(|load| load.recovery_seconds)),
+            ("raw get during scans and compactions: p99.9 / baseline", self.background_slowdown()),
+            ("snapshot get: CPU / raw get CPU", self.cpu_ratio(get, "raw get, unary")),
+            ("1PC: CPU / raw put CPU", self.cpu_ratio(put, "raw put, unary")),
+            ("async commit: p50 / 2PC p50", self.commit_ratio()),
         ];
-        let targets = targets.into_iter().map(|(name, measured, bound)| (name.to_owned(), measured, bound));
-        let targets = targets.chain(self.scaling_targets()).filter_map(|(name, measured, (bound, is_lower_bound))| {
-            Some(Target { name, server: self.server.into(), measured: measured?, spread: None, bound, is_lower_bound })
+        let figures = figures.into_iter().map(|(name, measured)| (name.to_owned(), measured));
+        let figures = figures.chain(self.scaling_figures()).filter_map(|(name, measured)| {
+            Some(Figure { name, server: self.server.into(), measured: measured?, spread: None })
         });
-        targets.collect()
+        figures.collect()
     }
 
     fn case(&self, workload: &str, in_flight: usize) -> Option<&Case> {
@@ -184,15 +154,15 @@ impl Evaluator<'_> {
         (found.all_ranges_millis.count() > 0).then(|| found.all_ranges_millis.quantile(0.99) / 1000.0)
     }
 
-    /// Returns the targets for the CPU overhead of a second core, and for few connections to four cores.
-    fn scaling_targets(&self) -> Vec<(String, Option<f64>, (f64, bool))> {
-        let mut targets = Vec::new();
+    /// Returns the figures for the CPU overhead of a second core, and for few connections to four cores.
+    fn scaling_figures(&self) -> Vec<(String, Option<f64>)> {
+        let mut figures = Vec::new();
         for op_mode in RAW_WORKLOADS {
             let cpu = |many| {
                 self.case(&cores::workload(many, op_mode), PEAK_IN_FLIGHT).map(|case| case.per_operation.cpu_micros)
             };
             let name = format!("{}: CPU / CPU with 1 core", cores::workload(2, op_mode));
-            targets.push((name, ratio(cpu(2), cpu(1)), at_most(1.1)));
+            figures.push((name, ratio(cpu(2), cpu(1))));
         }
         let [few @ .., max_connections] = cores::CONNECTIONS;
         for operation in [RawOperation::Get, RawOperation::Put] {
@@ -200,14 +170,14 @@ impl Evaluator<'_> {
             let rate =
                 |many| self.case(&workload(many), cores::CONNECTIONS_IN_FLIGHT).map(|case| case.operations_per_second);
             let name = |few| format!("{}: throughput / throughput with {max_connections}", workload(few));
-            targets.extend(few.map(|few| (name(few), ratio(rate(few), rate(max_connections)), at_least(0.8))));
+            figures.extend(few.map(|few| (name(few), ratio(rate(few), rate(max_connections)))));
         }
-        targets
+        figures
     }
 
     fn restart(&self) -> Option<f64> {
         let found = self.report.restarts.iter().find(|found| found.server == self.server)?;
-        // A shorter replay does not test the target.
+        // A shorter replay would not be comparable.
         (found.unflushed_bytes >= restart::UNFLUSHED_BYTES).then_some(found.response_seconds)
     }
 
@@ -240,12 +210,12 @@ mod tests {
             Case { latency, offered_per_second: Some(1000.0), ..case(workload, 512, 10.0) }
         };
         let cases = vec![at_half("raw get at half load, alone", 400.0), at_half(mixed::GETS_WITH_BACKGROUND, 1200.0)];
-        let found = targets(&Report { cases, ..Report::default() });
-        assert!(found.len() == 1 && !found[0].is_reached() && (found[0].measured - 3.0).abs() < 1e-9, "{found:?}");
+        let found = figures(&Report { cases, ..Report::default() });
+        assert!(found.len() == 1 && (found[0].measured - 3.0).abs() < 1e-9, "{found:?}");
     }
 
     #[test]
-    fn a_steady_load_is_judged_by_its_throughput_and_its_memory() {
+    fn a_steady_load_has_figures_for_its_throughput_and_its_memory() {
         let interval = |mebibytes: u64| Interval {
             operations_per_second: 900.0,
             resident_bytes: mebibytes << 20,
@@ -253,8 +223,8 @@ mod tests {
         };
         let intervals = [50, 100, 104, 110].map(interval).to_vec();
         let load = SteadyLoad { server: "uring".into(), offered_per_second: 900.0, intervals };
-        let found = targets(&Report { steady_loads: vec![load], ..Report::default() });
-        assert_eq!(found.iter().map(Target::is_reached).collect::<Vec<_>>(), [true, false], "{found:?}");
+        let found = figures(&Report { steady_loads: vec![load], ..Report::default() });
+        assert!(found.len() == 2 && found[0].measured == 0.0 && found[1].measured > 5.0, "{found:?}");
     }
 
     #[test]
@@ -264,23 +234,23 @@ mod tests {
             ..Report::default()
         };
         let rounds = [(10.0, 40.0), (40.0, 40.0), (5.0, 10.0)].map(run).into();
-        let found = targets(&Report { rounds, ..run((10.0, 5.0)) });
+        let found = figures(&Report { rounds, ..run((10.0, 5.0)) });
         assert_eq!(
-            Vec::from_iter(found.iter().map(|target| (target.measured, target.spread))),
+            Vec::from_iter(found.iter().map(|figure| (figure.measured, figure.spread))),
             [(2.0, Some([1.0, 4.0]))]
         );
     }
 
     #[test]
-    fn a_target_uses_only_the_cases_it_names() {
+    fn a_figure_uses_only_the_cases_it_names() {
         let mut report = Report {
             cases: vec![case("raw get, unary", 64, 10.0), case(Kind::Get.name(), 64, 14.0)],
             ..Report::default()
         };
-        let found = targets(&report);
+        let found = figures(&report);
         assert_eq!(found.len(), 1, "nothing else was measured: {found:?}");
-        assert!(found[0].is_reached() && (found[0].measured - 1.4).abs() < 1e-9, "{found:?}");
+        assert!((found[0].measured - 1.4).abs() < 1e-9, "{found:?}");
         report.cases[1].per_operation.cpu_micros = 16.0;
-        assert!(!targets(&report)[0].is_reached());
+        assert!((figures(&report)[0].measured - 1.6).abs() < 1e-9);
     }
 }
