@@ -5,17 +5,23 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use base::codec::decode_memcomparable;
+use bytes::Bytes;
 use executor::{IoChoice, run_one};
+use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
 use crate::bench;
 use crate::case::{self, Case};
-use crate::client::tikv::Tikv;
+use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::pace::{Pace, WaitMode};
 use crate::report::tables::GENERATOR_LIMIT;
 use crate::server::monitor::Monitor;
 use crate::table::{Table, grouped, short};
 use crate::workload::data;
 use crate::workload::driver::{Driver, Workload};
+
+/// Bounds the search for keys of the other kind.
+const PROBED_REGIONS: usize = 64;
 
 /// Arguments of `basalt perf run`.
 #[derive(clap::Args)]
@@ -25,7 +31,7 @@ pub(crate) struct RunArgs {
     /// already holds, because raw and transactional keys must not be mixed.
     workload: Workload,
     /// PD endpoints of the cluster (comma-separated `host:port`).
-    #[arg(long, required = true, value_delimiter = ',')]
+    #[arg(long, default_value = "127.0.0.1:2379", env = "BASALT_PD", value_delimiter = ',')]
     pd: Vec<String>,
     /// Number of keys, of 16 bytes with values of 128 bytes. Transactional workloads load twice as many.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
@@ -33,6 +39,9 @@ pub(crate) struct RunArgs {
     /// Use the keys of an earlier run instead of loading them.
     #[arg(long)]
     no_load: bool,
+    /// Run although the cluster holds keys of the other kind. Use this only if its data can be thrown away.
+    #[arg(long)]
+    allow_mixed: bool,
     /// Duration of the measurement. A warm-up of a quarter of it comes first.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     seconds: u32,
@@ -88,6 +97,11 @@ async fn measure(args: &RunArgs, security: net::TlsConfig) -> Result<Case> {
     if args.workload.is_raw() {
         client.check_raw_writes().await?;
     }
+    let other = if args.workload.is_raw() { "transactional" } else { "raw" };
+    ensure!(
+        args.allow_mixed || !has_keys(&client, !args.workload.is_raw()).await?,
+        "the cluster holds {other} keys, and the two kinds must not be mixed; choose a {other} workload"
+    );
     let monitor = Monitor::of_cluster(&client, tls).await;
     let mut driver = Driver::new(client, args.keys);
     if !args.no_load {
@@ -99,6 +113,29 @@ async fn measure(args: &RunArgs, security: net::TlsConfig) -> Result<Case> {
     let pace = args.rate.map_or(Pace::Closed, |rate| Pace::open(rate.into(), None, WaitMode::Sleep));
     let load = driver.start(args.workload, args.in_flight.into(), pace);
     case::interval(load, &monitor, Duration::from_secs(args.seconds.into())).await
+}
+
+/// Returns whether one of the first regions begins with a key of this kind.
+async fn has_keys(client: &Tikv, is_raw: bool) -> Result<bool> {
+    // Transactions store long values under an encoded key with a timestamp, where raw scans see them.
+    let is_version = |key: &[u8]| decode_memcomparable(key).is_ok_and(|(_, length)| length + 8 == key.len());
+    let (route, mut start) = ((0, RpcMode::Unary), Bytes::new());
+    for _ in 0..PROBED_REGIONS {
+        let is_found = if is_raw {
+            let request = RawScanRequest { start_key: start.clone(), limit: 1, key_only: true, ..Default::default() };
+            let pairs = client.send(route, &start, request).await?.kvs;
+            pairs.iter().any(|pair| pair.error.is_none() && !is_version(&pair.key))
+        } else {
+            let request = ScanRequest { limit: 1, key_only: true, version: u64::MAX, ..Default::default() };
+            let pairs = client.send(route, &start, request).await?.pairs;
+            pairs.iter().any(|pair| pair.error.as_ref().is_none_or(|error| error.locked.is_some()))
+        };
+        start = client.region_end(&start).await?;
+        if is_found || start.is_empty() {
+            return Ok(is_found);
+        }
+    }
+    Ok(false)
 }
 
 impl Summary {

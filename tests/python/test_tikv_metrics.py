@@ -155,6 +155,7 @@ def test_pd_follows_the_stores_and_its_settings(cluster):
 
 def test_a_short_benchmark_reports_the_cpu_of_the_server(cluster, tmp_path):
     command = [binary(), "perf", "run", "pushdown", "--pd", cluster.pd_address, "--keys", "64", "--seconds", "1"]
+    command.append("--allow-mixed")
     subprocess.run([*command, "--rate", "20", "--json", tmp_path / "result"], check=True, timeout=120)
     assert json.loads((tmp_path / "result").read_text())["server_cpus"] > 0
     assert node(cluster)['tikv_coprocessor_request_wait_seconds_count{req="select"}'] > 0

@@ -215,6 +215,11 @@ impl Tikv {
         self.pd.has_tidb().await.context("failed to ask PD whether TiDB uses the cluster")
     }
 
+    /// Returns the end of the region of the encoded `key`.
+    pub(crate) async fn region_end(&self, key: &[u8]) -> Result<Bytes> {
+        Ok(self.locate(key).await?.end.clone())
+    }
+
     /// Fails if a raw write could end a store.
     pub(crate) async fn check_raw_writes(&self) -> Result<()> {
         let stores = self.pd.stores().await.context("failed to list the stores")?;

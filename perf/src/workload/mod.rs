@@ -19,6 +19,9 @@ use bytes::Bytes;
 use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::workload::data::Values;
 
+const MISSING_KEY: &str =
+    "a key of the benchmark is missing; run it without --no-load, or with the --keys that were loaded";
+
 /// One worker's access to a cluster, and its source of random keys and values.
 pub(crate) struct Session {
     pub(crate) client: Rc<Tikv>,
@@ -74,7 +77,7 @@ impl Session {
 async fn scan_across_regions(mut rows: Range<u64>, scan: impl AsyncFn(u64, u32) -> Result<usize>) -> Result<()> {
     while !rows.is_empty() {
         let found = scan(rows.start, u32::try_from(rows.end - rows.start)?).await?;
-        ensure!(found > 0, "a scan from an existing key returned no rows");
+        ensure!(found > 0, MISSING_KEY);
         rows.start += found as u64;
     }
     Ok(())

@@ -65,7 +65,9 @@ impl Worker for PushdownWorker {
             .await?
         {
             let result = tipb::SelectResponse::decode(response.data.clone())?;
-            ensure!(result.error.is_none() && !result.chunks.is_empty(), "a query returned no rows: {response:?}");
+            let has_failed = result.error.is_some() || response.locked.is_some() || !response.other_error.is_empty();
+            ensure!(!has_failed, "a query failed: {response:?}");
+            ensure!(!result.chunks.is_empty(), super::MISSING_KEY);
         }
         Ok(Completion::now(1))
     }

@@ -96,6 +96,7 @@ impl Worker for RawWorker {
             RawOperation::Get => {
                 let responses = self.send(|session| get_request(session.random_key(RAW))).await?;
                 for response in &responses {
+                    ensure!(!response.not_found, super::MISSING_KEY);
                     let is_valid = response.value.len() == VALUE_BYTES;
                     ensure!(is_valid, "get returned a missing or wrong-sized value: {response:?}");
                 }

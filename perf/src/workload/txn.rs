@@ -126,6 +126,7 @@ impl TxnWorker {
         let key = self.session.random_key(REGION_A);
         let request = GetRequest { key: key.clone(), version: self.snapshot, ..Default::default() };
         let response = self.send(&key, request).await?;
+        ensure!(!response.not_found, super::MISSING_KEY);
         ensure!(response.value.len() == VALUE_BYTES, "get returned a missing or wrong-sized value: {response:?}");
         Ok(Completion::now(1))
     }

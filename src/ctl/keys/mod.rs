@@ -114,6 +114,9 @@ impl Keys<'_> {
         client.put(&key, value.into()).await?;
         if exists(&client.other_mode(), &key).await {
             note(&format!("the key was set, but {}", other_mode_hint(&client, "it also exists as a", "key")));
+        } else if mixes_modes(&client).await {
+            let hint = other_mode_hint(&client, "the cluster holds", "keys");
+            note(&format!("the key was set, but the two kinds of keys must not be mixed under API V1, and {hint}"));
         }
         self.console.result(&json!({ "key": self.console.key(&key) }), "")
     }
@@ -223,11 +226,18 @@ fn other_mode_hint(client: &Session, before: &str, after: &str) -> String {
     }
 }
 
+/// Searches only the first regions, because each put pays for it.
+async fn mixes_modes(client: &Session) -> bool {
+    const REGIONS: usize = 16;
+    let search = async { client.other_mode().has_key_in(b"", b"", REGIONS).await };
+    client.scope.keyspace.is_none() && matches!(executor::timeout(HINT_TIMEOUT, Box::pin(search)).await, Ok(Ok(true)))
+}
+
 async fn exists(client: &Session, key: &[u8]) -> bool {
     has_key_in(client, key, &[key, &[0]].concat()).await
 }
 
 /// A hint must neither fail a command nor hold it up, so any failure counts as false.
 async fn has_key_in(client: &Session, start: &[u8], end: &[u8]) -> bool {
-    matches!(executor::timeout(HINT_TIMEOUT, client.has_key_in(start, end)).await, Ok(Ok(true)))
+    matches!(executor::timeout(HINT_TIMEOUT, client.has_key_in(start, end, usize::MAX)).await, Ok(Ok(true)))
 }

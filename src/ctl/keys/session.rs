@@ -166,10 +166,10 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether `[start, end)` has a key or a lock. Neither waits for locks nor resolves them.
-    pub(super) async fn has_key_in(&self, start: &[u8], end: &[u8]) -> Result<bool> {
+    /// Returns whether `[start, end)` has a key or a lock in its first `regions`. Leaves locks alone.
+    pub(super) async fn has_key_in(&self, start: &[u8], end: &[u8], regions: usize) -> Result<bool> {
         let mut cursor = self.cursor(start, end);
-        loop {
+        for _ in 0..regions {
             let page = self.page(&cursor, 1, &Snapshot::at(u64::MAX)).await?;
             let is_key = |pair: &KvPair| match &pair.error {
                 Some(error) => error.locked.is_some(),
@@ -180,6 +180,7 @@ impl Session {
                 return Ok(has_key);
             }
         }
+        Ok(false)
     }
 
     async fn snapshot(&self) -> Result<Snapshot> {
