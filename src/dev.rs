@@ -190,7 +190,7 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
 
 /// Starts a child, waits for its `{"ready":…}` line and returns the inner object.
 async fn launch(name: String, mut command: Command, is_redundant: bool, children: &mut Vec<Process>) -> Result<Value> {
-    command.stdin(Stdio::null()).stdout(Stdio::piped());
+    command.args(["--log-process", &name.replace(' ', "-")]).stdin(Stdio::null()).stdout(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("failed to start {name}"))?;
     let stdout = child.stdout.take().context("the child process has no standard output")?;
     children.push(Process { name: name.clone(), child, is_redundant });

@@ -47,8 +47,7 @@ impl Launch<'_> {
             file: self.config.log_file(),
             redaction: self.config.redact_info_log,
             is_level_from_flag: self.args.log_level.is_some(),
-            // A member must be able to transfer its leadership while the disk under standard error hangs.
-            is_queued: self.role == Role::Pd,
+            process: self.args.log_process.clone(),
         };
         logging::run_logged(&settings, |filter| {
             for message in self.notes.messages() {

@@ -71,8 +71,8 @@ pub struct LogSettings {
     pub(crate) redaction: redact::Mode,
     /// Whether `level` comes from a flag, and so overrides `BASALT_LOG`.
     pub(crate) is_level_from_flag: bool,
-    /// Whether a dedicated thread writes to standard error. One always writes to a file.
-    pub(crate) is_queued: bool,
+    /// Ends each line of text on standard error, where several processes share that.
+    pub(crate) process: Option<String>,
 }
 
 /// A handle to the log's filter.
@@ -122,8 +122,10 @@ pub(crate) fn run_logged(settings: &LogSettings, server: impl FnOnce(LogFilter) 
             diagnostics::set_log_file(&file.path);
             queued(file.open()?)
         }
-        None if settings.is_queued => queued(std::io::stderr()),
-        None => (BoxMakeWriter::new(std::io::stderr), None),
+        None => match settings.process.as_ref().filter(|_| settings.format == LogFormat::Text) {
+            Some(name) => queued(SharedStderr { line_end: format!(" process={name}\n") }),
+            None => queued(std::io::stderr()),
+        },
     };
     let filter = if settings.is_level_from_flag { settings.level.filter() } else { filter_or(settings.level) };
     server(install(writer, filter, settings.format == LogFormat::Json)).inspect_err(|error| {
@@ -141,11 +143,27 @@ fn filter_or(level: LogLevel) -> EnvFilter {
     EnvFilter::try_from_env("BASALT_LOG").unwrap_or_else(|_| level.filter())
 }
 
-/// Returns a writer whose lines a dedicated thread writes to `output`, for as long as the guard lives.
-fn queued(output: impl Write + Send + 'static) -> (BoxMakeWriter, Option<WorkerGuard>) {
+/// Returns a writer whose lines a dedicated thread writes to `output`, for as long as the guard lives. A core thus waits
+/// neither for another core, nor for a hung disk.
+fn queued(output: impl Write + Send + 'static) -> (BoxMakeWriter, WorkerGuard) {
     let (writer, guard) =
         NonBlockingBuilder::default().buffered_lines_limit(LOG_LINES_MAX).thread_name("log").finish(output);
-    (BoxMakeWriter::new(writer), Some(guard))
+    (BoxMakeWriter::new(writer), guard)
+}
+
+struct SharedStderr {
+    line_end: String,
+}
+
+impl Write for SharedStderr {
+    /// The queue passes one whole line at a time.
+    fn write(&mut self, line: &[u8]) -> std::io::Result<usize> {
+        std::io::stderr().write_all(&[line.trim_ascii_end(), self.line_end.as_bytes()].concat()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 fn install(writer: BoxMakeWriter, filter: EnvFilter, is_json: bool) -> LogFilter {

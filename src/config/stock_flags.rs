@@ -21,6 +21,9 @@ pub struct ConfigArgs {
     /// Log file, which is rotated by size. Defaults to standard error.
     #[arg(long, short = 'f', value_name = "FILE")]
     pub log_file: Option<String>,
+    /// The name of this process in the log of `basalt dev`.
+    #[arg(long, hide = true)]
+    pub log_process: Option<String>,
     /// Address of a Prometheus Pushgateway, which is not supported and causes a warning.
     #[arg(long, hide = true)]
     pub metrics_addr: Option<String>,
