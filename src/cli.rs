@@ -44,12 +44,13 @@ pub enum Command {
 /// The arguments of `basalt dev`.
 #[derive(clap::Args)]
 pub struct DevArgs {
-    /// Number of nodes.
-    #[arg(long, default_value_t = 1)]
-    pub nodes: usize,
-    /// Number of PD members, from 1 to 9. They listen on consecutive ports, starting at --pd-port.
-    #[arg(long, default_value_t = 1)]
-    pub pds: u16,
+    /// Number of nodes. Defaults to the number in the data directory, or to 1.
+    #[arg(long)]
+    pub nodes: Option<usize>,
+    /// Number of PD members, from 1 to 9. They listen on consecutive ports, starting at --pd-port. Defaults to the number
+    /// in the data directory, or to 1.
+    #[arg(long)]
+    pub pds: Option<u16>,
     /// Run full-size nodes with this many cores each; 0 chooses as `basalt serve` does. Without it, a node is small: it
     /// has at most two cores, and preallocates under 100 MB of disk.
     #[arg(long)]

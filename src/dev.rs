@@ -1,6 +1,9 @@
 //! `basalt dev`: runs a local cluster. It starts `basalt pd` and `basalt serve` as child processes, which exit when it
 //! exits, even if it is killed.
 
+mod replicas;
+mod size;
+
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -11,6 +14,8 @@ use basalt::cert::{self, Directory};
 use basalt::cli::DevArgs;
 use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine, Role, refuse_foreign_data};
 use serde_json::Value;
+
+use size::{Size, member_name, node_name};
 
 /// Time for a child to become ready. Replaying a large Raft log takes seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -40,8 +45,9 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     if let Some(dir) = &args.certs {
         use_certificates(dir, &mut config)?;
     }
-    if args.pd_port.checked_add(args.pds.saturating_sub(1)).is_none() {
-        bail!("--pd-port {} leaves too few ports for --pds {}; use a lower port", args.pd_port, args.pds);
+    let size = Size::of(&args);
+    if args.pd_port.checked_add(size.pds.saturating_sub(1)).is_none() {
+        bail!("--pd-port {} leaves too few ports for --pds {}; use a lower port", args.pd_port, size.pds);
     }
     if !Role::Pd.has_data_in(&args.data_dir.join("pd")) {
         refuse_foreign_data(&args.data_dir)?;
@@ -50,7 +56,7 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
         .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
     executor::run_one(executor::IoChoice::Epoll, move || async move {
         let mut children = Vec::new();
-        let result = match start(&args, &config, &mut children).await {
+        let result = match start(&args, size, &config, &mut children).await {
             Ok(ready) => {
                 // Install the signal handlers first: the parent process may send SIGTERM right after this output.
                 drop(executor::shutdown_signal());
@@ -77,16 +83,16 @@ fn use_certificates(dir: &Path, config: &mut Config) -> Result<()> {
     Ok(())
 }
 
-async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> Result<Value> {
+async fn start(args: &DevArgs, size: Size, config: &Config, children: &mut Vec<Process>) -> Result<Value> {
     let binary = std::env::current_exe()?;
     let data_dir = std::path::absolute(&args.data_dir)?;
-    let pds = start_pds(args, config, &binary, &data_dir, children).await?;
+    let pds = start_pds(args, size, config, &binary, &data_dir, children).await?;
     let address = |pd: &Value| pd["address"].as_str().map(str::to_owned);
     let addresses: Option<Vec<String>> = pds.iter().map(address).collect();
     let pd_address = addresses.context("the ready line of PD has no address")?.join(",");
     let mut nodes = Vec::new();
-    for number in 1..=args.nodes {
-        let mut command = node_command(args, &binary, &data_dir, number, &pd_address);
+    for number in 1..=size.nodes {
+        let mut command = node_command(args, size, &binary, &data_dir, number, &pd_address);
         if args.cores.is_none() {
             command.envs(small_disk_variables(config));
         }
@@ -94,18 +100,21 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> 
             let paths = [("CA", &config.ca_path), ("CERT", &config.cert_path), ("KEY", &config.key_path)];
             command.envs(paths.map(|(name, path)| (format!("BASALT_SECURITY__{name}_PATH"), path)));
         }
-        if let Some(name) = config.log_filename.file_name().filter(|_| args.nodes > 1) {
+        if let Some(name) = config.log_filename.file_name().filter(|_| size.nodes > 1) {
             // Each node rotates its own file.
             command
                 .arg("--log-file")
                 .arg(config.log_filename.with_file_name(format!("node-{number}-{}", name.display())));
         }
-        if args.nodes > 1 && config.memory_limit.is_none() {
+        if size.nodes > 1 && config.memory_limit.is_none() {
             // The nodes share one machine's memory.
-            let mib = (Machine::detect().default_budget_bytes() / args.nodes as u64) >> 20;
+            let mib = (Machine::detect().default_budget_bytes() / size.nodes as u64) >> 20;
             command.env(MEMORY_LIMIT_VARIABLE, format!("{}MiB", mib.max(1)));
         }
-        nodes.push(launch(format!("node {number}"), command, args.nodes > 1, children).await?);
+        nodes.push(launch(format!("node {number}"), command, size.nodes > 1, children).await?);
+    }
+    if size.is_new && size.nodes >= replicas::VOTERS {
+        replicas::wait(&pd_address, config).await;
     }
     let first = &pds[0];
     Ok(serde_json::json!({
@@ -116,13 +125,14 @@ async fn start(args: &DevArgs, config: &Config, children: &mut Vec<Process>) -> 
 /// Starts the PD members and returns their ready lines.
 async fn start_pds(
     args: &DevArgs,
+    size: Size,
     config: &Config,
     binary: &Path,
     data_dir: &Path,
     children: &mut Vec<Process>,
 ) -> Result<Vec<Value>> {
     let mut ports = vec![args.pd_port];
-    while ports.len() < usize::from(args.pds) {
+    while ports.len() < usize::from(size.pds) {
         ports.push(if args.pd_port == 0 { 0 } else { args.pd_port + ports.len() as u16 });
     }
     if ports.len() > 1 && args.pd_port == 0 {
@@ -134,7 +144,6 @@ async fn start_pds(
             listeners.push(listener);
         }
     }
-    let member_name = |index: usize| if index == 0 { "pd".to_owned() } else { format!("pd-{}", index + 1) };
     let members = ports.iter().enumerate().map(|(index, port)| format!("{}=127.0.0.1:{port}", member_name(index)));
     let cluster = members.collect::<Vec<_>>().join(",");
     let mut pds = Vec::new();
@@ -165,7 +174,7 @@ fn small_disk_variables(config: &Config) -> impl Iterator<Item = (&'static str, 
     [reserve, segment, retention].into_iter().flatten()
 }
 
-fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, pd: &str) -> Command {
+fn node_command(args: &DevArgs, size: Size, binary: &Path, data_dir: &Path, number: usize, pd: &str) -> Command {
     let cores = args.cores.unwrap_or_else(|| executor::usable_cpus().min(SMALL_CORES_MAX));
     let mut command = Command::new(binary);
     command
@@ -174,14 +183,14 @@ fn node_command(args: &DevArgs, binary: &Path, data_dir: &Path, number: usize, p
         .args(["--idle-spin-us", "0", "--pd", pd, "--io", &args.io, "--cores", &cores.to_string()])
         .args(["--inject-fault", &args.inject_fault])
         .arg("--data-dir")
-        .arg(data_dir.join(format!("node-{number}")));
+        .arg(data_dir.join(node_name(number)));
     if let Some(config) = &args.config {
         command.arg("--config").arg(config);
     }
     if args.allow_buffered {
         command.arg("--allow-buffered");
     }
-    if args.nodes > 1 {
+    if size.nodes > 1 {
         // Pinned nodes on one machine would all choose the same CPUs.
         command.arg("--no-pin");
     }

@@ -24,3 +24,15 @@ def test_settings_and_cores_override_the_small_size(tmp_path, cores, config, siz
         url = f"{about['nodes'][0]['status']}/config"
         with urllib.request.urlopen(url, timeout=30) as response:
             assert json.load(response)["basalt"]["log-segment-size"] == size
+
+
+def test_a_cluster_is_ready_with_its_replicas_and_restarts_with_all_nodes(tmp_path):
+    with dev(tmp_path, nodes=3, cores=None, keeps_data=True) as about:
+        [region] = Ctl(about["pd"]).json("region")["regions"]
+        assert [peer["role_name"] for peer in region["peers"]] == ["Voter"] * 3
+    with dev(tmp_path, nodes=None, cores=None, keeps_data=True) as about:
+        assert len(about["nodes"]) == 3
+    with dev(tmp_path, nodes=2, cores=None):
+        pass
+    log = (tmp_path / "log").read_text()
+    assert all(text in log for text in ["--nodes starts 2 of 3", " process=node-3\n", " process=pd\n"])

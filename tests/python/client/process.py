@@ -57,7 +57,7 @@ def _end(process: subprocess.Popen, log: Path) -> None:
 @contextmanager
 def dev(
     folder: Path,
-    nodes: int = 1,
+    nodes: "int | None" = 1,
     config: str = "",
     cores: "int | None" = CORES,
     keeps_data: bool = False,
@@ -73,7 +73,8 @@ def dev(
     (folder / "node.toml").write_text(config)
     log = folder / "log"
     command = [os.fspath(binary()), "dev", "--die-with-parent", "--pd-port", "0", "--allow-buffered"]
-    command += ["--nodes", str(nodes), "--pds", str(pds), *flags]
+    command += [] if nodes is None else ["--nodes", str(nodes)]
+    command += ["--pds", str(pds), *flags]
     command += [] if cores is None else ["--cores", str(cores)]
     command += ["--data-dir", os.fspath(folder / "data"), "--config", os.fspath(folder / "node.toml")]
     with log.open("ab") as errors:

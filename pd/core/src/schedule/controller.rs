@@ -315,7 +315,7 @@ impl Controller {
         if let Some(operator) = self.running.get(&id) {
             match operator.step() {
                 Some(Step::Merge { .. }) => self.finish(id, OperatorStatus::Success, "", now),
-                _ => self.finish(id, OperatorStatus::Cancel, "the region no longer exists", now),
+                _ => self.finish(id, OperatorStatus::Cancel, "a split or a merge has changed the region", now),
             }
         }
         if let Some(source) = self.merge_targets.get(&id).copied() {

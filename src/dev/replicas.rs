@@ -1,0 +1,41 @@
+//! Waits until a new local cluster can survive the loss of a node.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use basalt::config::Config;
+use bytes::Bytes;
+use pd_client::PdClient;
+use proto::metapb::{PeerRole, Region};
+
+/// The default of PD's `max-replicas`.
+pub(super) const VOTERS: usize = 3;
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Only warns on a failure, because the cluster serves with one replica too.
+pub(super) async fn wait(pd_addresses: &str, config: &Config) {
+    match executor::timeout(TIMEOUT, poll(pd_addresses, config)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "failed to check the replicas"),
+        Err(_) => tracing::warn!("a region has fewer than {VOTERS} replicas; `basalt ctl health` says why"),
+    }
+}
+
+async fn poll(pd_addresses: &str, config: &Config) -> Result<()> {
+    let channels = net::ChannelConfig { tls: config.tls().load()?, ..Default::default() };
+    let pd = PdClient::connect(&Vec::from_iter(pd_addresses.split(',').map(str::to_owned)), channels).await?;
+    let voters = |region: &Region| region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count();
+    let mut key = Bytes::new();
+    loop {
+        match pd.region(key.clone()).await {
+            Ok(Some((region, Some(_)))) if voters(&region) >= VOTERS => {
+                key = region.end_key;
+                if key.is_empty() {
+                    return Ok(());
+                }
+            }
+            _ => executor::sleep(POLL_INTERVAL).await,
+        }
+    }
+}
