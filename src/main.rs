@@ -13,7 +13,13 @@ use basalt::cli::{Cli, Command};
 use basalt::ctl;
 
 fn main() -> ExitCode {
-    match run() {
+    let cli = Cli::parse_or_exit();
+    let removed_exit_code = match cli.as_ref().map(|cli| &cli.command) {
+        Ok(Command::Serve(args)) => args.common.removed_exit_code,
+        Ok(Command::Pd(args)) => args.common.removed_exit_code,
+        _ => 1,
+    };
+    match cli.and_then(run) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if let Some(usage) = error.downcast_ref::<clap::Error>() {
@@ -22,13 +28,19 @@ fn main() -> ExitCode {
             let reason = base::redact::text(base::redact::mode(), &basalt::error_chain(&error));
             // Standard error may be a closed pipe.
             drop(writeln!(std::io::stderr(), "basalt: {reason}"));
-            ExitCode::FAILURE
+            if is_removal(&error) { removed_exit_code.into() } else { ExitCode::FAILURE }
         }
     }
 }
 
-fn run() -> Result<()> {
-    let cli = Cli::parse_or_exit()?;
+fn is_removal(error: &anyhow::Error) -> bool {
+    use ::pd::{GroupError, PdError};
+    // A node passes its failure between cores as text.
+    matches!(error.downcast_ref(), Some(PdError::Removed | PdError::Group(GroupError::Removed)))
+        || error.to_string() == server::NodeError::Removed.to_string()
+}
+
+fn run(cli: Cli) -> Result<()> {
     // A server starts its log itself, once it has read its configuration.
     if !matches!(cli.command, Command::Serve(_) | Command::Pd(_)) {
         basalt::logging::init();

@@ -21,6 +21,9 @@ pub struct ConfigArgs {
     /// Log file, which is rotated by size. Defaults to standard error.
     #[arg(long, short = 'f', value_name = "FILE")]
     pub log_file: Option<String>,
+    /// The exit code of a process that was removed from its cluster, so that a supervisor need not restart it.
+    #[arg(long, default_value_t = 1, value_name = "CODE")]
+    pub removed_exit_code: u8,
     /// The name of this process in the log of `basalt dev`.
     #[arg(long, hide = true)]
     pub log_process: Option<String>,

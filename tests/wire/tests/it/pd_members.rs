@@ -120,7 +120,8 @@ async fn timestamps_increase_across_membership_changes() {
         assert_eq!(listed.lines().count(), 1 + 3, "{listed}");
 
         // A process started on the removed member's data must exit with an explanation.
-        let restarted = ["pd", "--addr", &members.addresses[dead], "--name", &format!("m{dead}")];
+        let restarted =
+            ["pd", "--removed-exit-code=3", "--addr", &members.addresses[dead], "--name", &format!("m{dead}")];
         // It may report ready before it learns of its removal.
         if let Some(mut restarted) = Process::try_start(&[], &restarted, &members.data_dir(dead)) {
             let mut exit_status = None;
@@ -128,7 +129,7 @@ async fn timestamps_increase_across_membership_changes() {
                 exit_status = restarted.exit_status();
                 exit_status.is_some()
             });
-            assert!(exit_status.is_some_and(|exit_status| !exit_status.success()));
+            assert!(exit_status.is_some_and(|exit_status| exit_status.code() == Some(3)));
         }
         let log = log_of(&members.data_dir(dead));
         assert!(log.contains("this member was removed from its group"), "{log}");
