@@ -59,6 +59,7 @@ function lineChart(id, format, lines) {
   });
   const plot = plotIn(id, {
     height: 170,
+    legend: { markers: { dash: (_, index) => (lines[index - 1]?.dashed ? "dashed" : "solid") } },
     cursor: { drag: { x: false }, sync: { key: "time" } },
     scales: { x: { range: timeRange }, y: { range: (_plot, _min, max) => [0, 1.1 * (max || 1)] } },
     axes: [timeAxis(), axis({ size: 62, values: (_, ticks) => ticks.map(format) })],

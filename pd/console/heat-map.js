@@ -5,7 +5,8 @@ import { byId, color } from "./dom.js";
 import { clock, compact, counted, regionBound } from "./format.js";
 
 const LABELS_MAX = 10;
-const LABEL_LENGTH_MAX = 22;
+/** On a phone, longer labels would leave no space for the time axis. */
+const labelLength = () => (byId("heat-map").clientWidth < 500 ? 10 : 22);
 /** The width of the oldest column. Each other one starts at the time of its predecessor. */
 const FIRST_COLUMN_S = 10;
 
@@ -24,8 +25,9 @@ const boundOf = (row) => (row >= map.rows.length ? "(end)" : regionBound(map.row
  * @type {(row: number) => string}
  */
 function labelOf(row) {
-  const text = boundOf(row);
-  return text.length > LABEL_LENGTH_MAX ? `${text.slice(0, 7)}…${text.slice(8 - LABEL_LENGTH_MAX)}` : text;
+  const [text, length] = [boundOf(row), labelLength()];
+  const head = Math.floor(length / 3);
+  return text.length > length ? `${text.slice(0, head)}…${text.slice(head + 1 - length)}` : text;
 }
 
 /** @type {(plot: uPlot) => void} */
@@ -71,7 +73,12 @@ export function createHeatMap() {
     scales: { x: { range: timeRange }, y: { dir: -1, range: () => [0, Math.max(1, map.rows.length)] } },
     axes: [
       { ...timeAxis(), grid: { show: false } },
-      axis({ size: 180, grid: { show: false }, splits: labelledRows, values: (_, rows) => rows.map(labelOf) }),
+      axis({
+        size: () => 26 + 7 * labelLength(),
+        grid: { show: false },
+        splits: labelledRows,
+        values: (_, rows) => rows.map(labelOf),
+      }),
     ],
     series: [{}, { paths: () => null, points: { show: false } }],
     hooks: { draw: [drawCells, showDetail], setCursor: [showDetail] },
