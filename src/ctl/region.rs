@@ -9,7 +9,7 @@ use super::output::{Format, display, items};
 use super::pd_api::{PdRequest, get, url_escape};
 
 pub(super) const COLUMNS: &[&str] =
-    &["id", "leader", "stores", "epoch", "MiB", "keys", "read bytes", "written bytes", "start", "end"];
+    &["id", "leader", "stores", "epoch", "MiB", "keys", "read bytes", "written bytes", "start (hex)", "end (hex)"];
 
 /// The default length of a list by key or by rank, as in PD.
 const LIMIT: &str = "16";

@@ -174,6 +174,10 @@ impl Keys<'_> {
         // The encoded form would sort differently among unencoded keys.
         let is_raw_kv = !is_encoded && (raw || split::has_unencoded_keys(&stores, &key).await?);
         let (mut list, mut text) = (Vec::new(), String::new());
+        // Scripts read one line per region.
+        if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+            text += "region  start .. end\n";
+        }
         for region in split::split(&stores, &key, is_raw_kv).await? {
             let (start, end) = (self.console.key(&region.start_key), self.console.key(&region.end_key));
             text += &format!("{}  {start} .. {end}\n", region.id);
