@@ -193,6 +193,8 @@ impl Flusher {
                 false => executor::blocking_wait(work).await,
             };
             if let Some(applied) = applied.filter(|_| result.is_ok()) {
+                let is_late = shard.ctx.config.is_injected(InjectedBug::FlushMarksAtEnd);
+                let applied = if is_late { flush_marks(&shard) } else { applied };
                 log.retain(needed_entries(&shard, &applied), shard.ctx.config.log_retention_bytes);
                 // Notify the log directly: the Raft loop may be blocked until the log can free space.
                 log.flushed(applied, last_event);

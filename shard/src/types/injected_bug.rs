@@ -35,6 +35,8 @@ pub enum InjectedBug {
     PromisesWithoutQuorum,
     /// Promises extend the lease of a leader whose followers may have applied a split before it.
     PromisesOutliveSplit,
+    /// A flush notes the applied indexes when it finishes, and so claims entries that it has missed.
+    FlushMarksAtEnd,
     /// The log records flushes that did not happen.
     FlushLoggedButNotDone,
     /// A new leader serves reads before it has applied all committed entries.

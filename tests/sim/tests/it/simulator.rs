@@ -258,8 +258,9 @@ fn replicas_with_a_corrupt_log_are_replaced() {
 const ATTEMPTS: usize = 24;
 
 /// Random plans need more seeds for these bugs. Scripted tests detect them, in other modules and in the crate `shard`.
-const SCRIPTED_ELSEWHERE: [InjectedBug; 7] = [
+const SCRIPTED_ELSEWHERE: [InjectedBug; 8] = [
     InjectedBug::QuorumCheckDropsTransfer,
+    InjectedBug::FlushMarksAtEnd,
     InjectedBug::SealNotOvertaken,
     InjectedBug::PeerCreatedTwice,
     InjectedBug::GcOutlivesSnapshot,

@@ -1,10 +1,17 @@
 //! Counts a node's durable steps, and crashes its engines before a chosen step.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use base::Prng;
 use engine::{EncodedBatch, Engine, EngineError, EngineHook, WriteError, WriteMode};
+
+thread_local! {
+    /// How long the next flush goes on after it has taken the memtables.
+    pub(super) static NEXT_FLUSH_TIME: Cell<Option<Duration>> = const { Cell::new(None) };
+}
 
 /// Counts the steps of one run: engine writes, flushes, ingests, SST builds, and log writes and syncs.
 pub(crate) struct Steps {
@@ -109,6 +116,9 @@ impl EngineHook for CrashHook {
     }
 
     fn before_durable_change(&self) -> Result<(), EngineError> {
+        if let Some(time) = NEXT_FLUSH_TIME.take() {
+            executor::sim::sleep_in_job(std::iter::once(time));
+        }
         self.steps.step()
     }
 }

@@ -16,7 +16,7 @@ const TICK: Duration = Duration::from_millis(100);
 const TICKS: u32 = 30;
 const VALUE: usize = 3000;
 
-fn region() -> metapb::Region {
+pub(super) fn region() -> metapb::Region {
     metapb::Region {
         id: 7,
         region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
@@ -30,19 +30,19 @@ fn key(number: usize) -> Bytes {
 }
 
 /// Writes with `AllowedOnAlreadyFull`, the most permissive disk-full option.
-async fn write(node: &RunningNode<SimBackend>, number: usize) -> Result<(), RegionError> {
+pub(super) async fn write(node: &RunningNode<SimBackend>, number: usize) -> Result<(), RegionError> {
     let mut context = context(&region());
     context.set_disk_full_opt(kvrpcpb::DiskFullOpt::AllowedOnAlreadyFull);
     let change = Modify::Put { cf: Cf::Default, key: key(number), value: vec![7; VALUE].into() };
     node.shard(0).write(&context, vec![change], true, None).await.map(drop)
 }
 
-fn has_key(node: &RunningNode<SimBackend>, number: usize) -> bool {
+pub(super) fn has_key(node: &RunningNode<SimBackend>, number: usize) -> bool {
     let found = node.shard(0).ctx.engine.get(Cf::Default, &base::keys::data_key(&key(number)), Tier::Disk);
     found.is_ok_and(|value| value.is_some())
 }
 
-async fn run_ticks(node: &RunningNode<SimBackend>) {
+pub(super) async fn run_ticks(node: &RunningNode<SimBackend>) {
     for _ in 0..TICKS {
         node.host.shards().iter().for_each(|shard| shard.tick());
         executor::sleep(TICK).await;

@@ -16,6 +16,7 @@ mod late_split;
 mod model;
 mod pipelining;
 mod scenario;
+mod slow_flush;
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
