@@ -131,6 +131,8 @@ FORBIDDEN = re.compile(
 # The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
 OWN_RUNTIME = ("backup/external-storage/src/threads.rs", "backup/external-storage/src/s3/")
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
+LOCK = re.compile(r"\b(Reentrant|Fair)?(Mutex|RwLock|Condvar)(<|::| as )")
+OUTSIDE_NODES = {"backup", "pd", "pd-core"}
 PURE_CRATES = ("base", "auth", "mvcc", "cdc", "raftstore", "coprocessor", "pd-core")
 # Engine access that no `RangePlan` guards, and the parts of `shard` that may use it: those that act within a turn of
 # the Raft loop or before it starts, that replace a range themselves, or that change no data based on what they read.
@@ -180,6 +182,20 @@ def check_effects(root: Path, sources: dict[str, Path]) -> Iterator[str]:
                     yield f"{place}: clock, thread, socket or runtime outside executor: {code.strip()}"
                 if crate in PURE_CRATES and IMPURE.search(code):
                     yield f"{place}: this crate must stay pure: {code.strip()}"
+
+
+def check_locks(root: Path, sources: list[Path]) -> Iterator[str]:
+    """Compares the files that declare a lock with the tables of ARCHITECTURE.md."""
+    section = (root / "ARCHITECTURE.md").read_text().split("\n## Locks\n")[1].split("\n## ")[0]
+    rows = re.findall(r"^\| `(.*?)` \|(.*?)\|", section, re.MULTILINE)
+    listed = {directory + name for directory, names in rows for name in re.findall(r"`(.*?)`", names)}
+    paths = (str(path.relative_to(root)) for source in sources for path in source.rglob("*.rs"))
+    shipped = (path for path in paths if not re.search(r"/sim/|tests(/|\.rs)", path))
+    found = {path for path in shipped if any(LOCK.search(code) for _, code in code_lines(root / path))}
+    for path in sorted(found - listed):
+        yield f"{path}: ARCHITECTURE.md does not list this lock; publish a value or send a message instead"
+    for path in sorted(listed - found):
+        yield f"{path}: has no lock; remove it from ARCHITECTURE.md"
 
 
 def module_imports(source: Path) -> dict[str, dict[str, Path]]:
@@ -260,6 +276,7 @@ def main() -> int:
     violations = [
         *check_dependencies(metadata["packages"]),
         *check_effects(root, sources),
+        *check_locks(root, [sources[crate] for crate in {"basalt", *ALLOWED} - OUTSIDE_NODES]),
         *check_shard(sources["shard"]),
     ]
     for crate, source in sources.items():
