@@ -5,7 +5,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-[ -n "${CHROMIUM:-}" ] || scripts/deps.sh console
+if [ -z "${CHROMIUM:-}" ] && ! scripts/deps.sh console; then
+  echo "SKIPPED: console, since Chromium could not be installed"
+  exit 0
+fi
 environment=$(python_environment tests/console/requirements.txt)
 BASALT_BIN=$(realpath "${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}")
 export BASALT_BIN PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=tests/python:tests/monitoring

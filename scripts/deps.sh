@@ -1,17 +1,30 @@
 #!/usr/bin/env bash
-# Installs the system packages that a build needs: a C++ compiler, libclang for RocksDB's bindings, and ccache.
+# Installs the system packages that a build needs: a C++ compiler, libclang for RocksDB's bindings, and the optional ccache.
 # `deps.sh check`, `faults`, `dist`, `dist-test` and `console` add those of that script, and `deps.sh shellcheck` that one program.
 set -euo pipefail
+
+can_install() {
+  command -v apt-get >/dev/null && { [ "$(id -u)" -eq 0 ] || sudo -n true 2>/dev/null; }
+}
+
+has_libclang() {
+  local directory
+  [ ! -f "${LIBCLANG_PATH:-}" ] || return 0
+  for directory in ${LIBCLANG_PATH:+"$LIBCLANG_PATH"} /usr/lib/llvm-*/lib /usr/lib/*-linux-* /usr/lib64 /usr/lib; do
+    ! compgen -G "$directory/libclang[.-][s0-9]*" >/dev/null || return 0
+  done
+  PATH=$PATH:/sbin ldconfig -p 2>/dev/null | grep 'libclang[.-][s0-9]' >/dev/null
+}
 
 missing=()
 command -v c++ >/dev/null || missing+=(g++)
 command -v make >/dev/null || missing+=(make)
 command -v clang >/dev/null || missing+=(clang)
-command -v ccache >/dev/null || missing+=(ccache)
+# Without ccache, only a second compilation of RocksDB is slower.
+command -v ccache >/dev/null || ! can_install || missing+=(ccache)
 command -v python3 >/dev/null || missing+=(python3)
 [ ! -e "$(dirname "$0")/../.git" ] || command -v git >/dev/null || missing+=(git)
-compgen -G '/usr/lib/llvm-*/lib/libclang*.so*' >/dev/null || compgen -G '/usr/lib/*/libclang*.so*' >/dev/null ||
-  missing+=(libclang-dev)
+has_libclang || missing+=(libclang-dev)
 case ${1:-} in
   check)
     command -v git >/dev/null || missing+=(git)
@@ -34,15 +47,14 @@ case ${1:-} in
 esac
 
 if [ ${#missing[@]} -gt 0 ]; then
-  sudo=
-  if [ "$(id -u)" -ne 0 ]; then
-    command -v sudo >/dev/null && sudo=sudo
-    if [ -z "$sudo" ] || ! $sudo -n true 2>/dev/null; then
-      echo "basalt: please install: ${missing[*]}   (apt-get install ${missing[*]})" >&2
-      exit 1
-    fi
+  # On a terminal, sudo may ask for a password.
+  if ! can_install && ! { [ -t 0 ] && command -v apt-get >/dev/null && command -v sudo >/dev/null &&
+    sudo -v -p "basalt: password of %p, to install ${missing[*]}: "; }; then
+    echo "basalt: please install these Debian packages, or their equivalents: ${missing[*]}" >&2
+    exit 1
   fi
-  command -v apt-get >/dev/null || { echo "basalt: please install: ${missing[*]}" >&2; exit 1; }
+  sudo=
+  [ "$(id -u)" -eq 0 ] || sudo=sudo
   echo "installing ${missing[*]}"
   $sudo apt-get update -qq
   $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null

@@ -107,9 +107,11 @@ set_up_build() {
   export BASALT_ROOT BASALT_CACHE BASALT_TARGET_DIR
   mkdir -p "$BASALT_CACHE" && "$BASALT_ROOT/scripts/deps.sh" || return
 
-  # deps.sh has installed ccache by now. A CC that differs between two builds would compile all C and C++ again.
-  [[ ${CC:-} == *ccache* ]] || export CC="ccache ${CC:-cc}"
-  [[ ${CXX:-} == *ccache* ]] || export CXX="ccache ${CXX:-c++}"
+  # deps.sh has installed ccache if it can. A CC that differs between two builds would compile all C and C++ again.
+  if command -v ccache >/dev/null; then
+    [[ ${CC:-} == *ccache* ]] || export CC="ccache ${CC:-cc}"
+    [[ ${CXX:-} == *ccache* ]] || export CXX="ccache ${CXX:-c++}"
+  fi
 
   choose_rocksdb || return
   export PATH=$BASALT_ROOT/scripts/bin:$PATH

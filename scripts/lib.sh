@@ -49,6 +49,14 @@ use_go() {
   command -v go >/dev/null
 }
 
+# use_go_for DIRECTORY: like use_go, but also fails if Go is too old for that directory's module.
+use_go_for() {
+  local needed
+  use_go || return
+  needed=$(sed -n 's/^go /go/p' "$(cd "$1" && go env GOMOD)")
+  printf '%s\n' "$needed" "$(go env GOVERSION)" | sort --version-sort --check=quiet
+}
+
 # with_go_module MODULE@VERSION SUM COMMAND...: runs the command in a temporary copy of a Go module that has this sum.
 # A copy is needed because `go install` refuses a module whose go.mod replaces others.
 with_go_module() (

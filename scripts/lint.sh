@@ -93,6 +93,10 @@ lint_go() {
   fi
   mapfile -t directories < <(dirname "$@" | sort -u)
   for directory in "${directories[@]}"; do
+    if ! use_go_for "$directory"; then
+      echo "SKIPPED: go vet of $directory, since Go is too old"
+      continue
+    fi
     vet "$directory"
     # Files with the tag `newest` build against the dependencies of newest.mod.
     module=$(dirname "$(cd "$directory" && go env GOMOD)")

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs stock TiDB on Basalt: `scripts/tidb.sh COMMAND [OPTION...]`. `COMMAND --help` lists the options. Skipped without Go.
+# Runs stock TiDB on Basalt: `scripts/tidb.sh COMMAND [OPTION...]`. `COMMAND --help` lists the options. Needs Go.
 #
 #   build         only builds TiDB
 #   start         a cluster with TiDB, until Ctrl-C
@@ -90,9 +90,14 @@ case $command in
     ;;
 esac
 
-if ! use_go; then
-  echo "SKIPPED: tidb $command, since Go is not installed (https://go.dev/dl)"
-  exit 0
+if ! use_go_for tests/tidb; then
+  reason="Go is missing or older than tests/tidb/go.mod asks (https://go.dev/dl)"
+  if [[ $command == build || $command == test ]]; then
+    echo "SKIPPED: tidb $command, since $reason"
+    exit 0
+  fi
+  echo "basalt: failed to build TiDB: $reason" >&2
+  exit 1
 fi
 
 [ "$command" = realtikv ] || build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb
