@@ -67,9 +67,9 @@ help:
 ### Tests that CI runs
 .PHONY: test test-one check python interop tidb-test monitoring-test console-test
 
-## Everything that CI runs: the Rust tests, and the other targets of this group.
+## Everything that CI runs: the Rust tests, and the other targets of this group. STEP=name repeats one step.
 test:
-	scripts/test.sh
+	scripts/test.sh $(STEP)
 
 ## One crate's tests: `make test-one CRATE=shard FILTER=crash`. SUITE=lib or SUITE=it builds only one test program.
 test-one:

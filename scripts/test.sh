@@ -1,20 +1,12 @@
 #!/usr/bin/env bash
-# Runs the checks and tests of `make test`, the most likely failures first. Each step prints its duration.
+# Runs the steps of `make test`, or those that the arguments name. Only a failed build hides later steps.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
+steps=(check build go-build rust tls doc interop python scripts monitoring tidb simulator timed timed-tls console)
+selected=" ${*:-${steps[*]}} "
 logs=$BASALT_TARGET_DIR/test-logs
-
-if [ "${1:-}" != all ]; then
-  rm -rf "$logs"
-  mkdir -p "$logs"
-  status=0
-  BASALT_SKIPS=$logs/skips.log scripts/test.sh all 2>&1 | tee "$logs/main.log" || status=1
-  scripts/test-summary.sh "$logs" || status=1
-  echo "== total: $SECONDS s, exit status $status"
-  exit "$status"
-fi
 
 # Leaves out the tests that concern only data directories and replicas.
 over_tls() {
@@ -22,54 +14,91 @@ over_tls() {
     --skip everything_works --skip wiped --skip stale_copy --skip replaced --skip too_few
 }
 
-# The simulator runs on virtual time, so it can use the CPU time that the other tests leave while they wait.
-simulator_tests() {
-  renice -n 19 -p "$BASHPID" >/dev/null
-  step "simulator" nextest --package basalt-tests --tests
-}
-
-rust_tests() {
+perform() {
   # Most tests of basalt-wire wait for their servers.
-  local others=(--test-threads "$(($(nproc) + 1))" --filterset "not test(timed::)")
-  step "tests" nextest --workspace --exclude basalt-tests --tests "${others[@]}"
-  step "tests over mutual TLS" over_tls "${others[@]}"
-  step "documentation tests" cargo test --release --workspace --doc
-  step "client-go and the stock PD" scripts/interop.sh
+  local untimed=(--test-threads "$(($(nproc) + 1))" --filterset "not test(timed::)")
+  case $1 in
+    # Clippy checks the examples, and no test runs them.
+    build) cargo build --release --workspace --bins --tests ;;
+    go-build) scripts/interop.sh build && scripts/tidb.sh build ;;
+    rust) nextest --workspace --exclude basalt-tests --tests "${untimed[@]}" ;;
+    tls) over_tls "${untimed[@]}" ;;
+    doc) cargo test --release --workspace --doc ;;
+    # The tests of one file share their clusters.
+    python) scripts/python.sh --numprocesses 2 --dist loadfile ;;
+    scripts) scripts/python.sh tests/scripts ;;
+    tidb) scripts/tidb.sh test ;;
+    # The simulator runs on virtual time, so it can use the CPU time that the other tests leave while they wait.
+    simulator) renice -n 19 -p "$BASHPID" >/dev/null && nextest --package basalt-tests --tests ;;
+    timed) nextest --workspace --tests timed:: ;;
+    timed-tls) over_tls --filterset "test(timed::)" ;;
+    check | interop | monitoring | console) "scripts/$1.sh" ;;
+  esac
 }
 
-python_tests() {
-  step "python client" scripts/python.sh
-  step "build scripts" scripts/python.sh tests/scripts
-  step "monitoring" scripts/monitoring.sh
-  step "TiDB" scripts/tidb.sh test
-}
-
-# in_parallel FUNCTION...: runs the functions at once, each with its own log.
-in_parallel() {
-  local name status=0
-  local -A jobs
-  for name in "$@"; do
-    echo "running $name; see $logs/$name.log"
-    (trap - INT; "$name") </dev/null >"$logs/$name.log" 2>&1 &
-    jobs[$name]=$!
+# in_turn STEP...: runs all of these steps that are selected, and fails if one has failed.
+in_turn() {
+  local name status=0 TIMEFORMAT
+  for name; do
+    [[ $selected == *" $name "* ]] || continue
+    echo "== $name"
+    TIMEFORMAT="== $name (CPU: %0U s user, %0S s system): %0R s"
+    time (perform "$name") || {
+      echo "FAILED step $name; repeat it with: make test STEP=$name"
+      status=1
+    }
   done
-  for name in "$@"; do
-    wait "${jobs[$name]}" && continue
-    echo "$name failed:"
-    tail -n 200 "$logs/$name.log"
+  return "$status"
+}
+
+# in_parallel LANE...: runs these lists of steps at once. Each has a log that is named after its first step.
+in_parallel() {
+  local lane log status=0
+  local -A jobs
+  for lane; do
+    log=$logs/${lane%% *}.log
+    echo "the log of $lane is $log"
+    (trap - INT; in_turn $lane) </dev/null >"$log" 2>&1 &
+    jobs[$log]=$!
+  done
+  for log in "${!jobs[@]}"; do
+    wait "${jobs[$log]}" && continue
+    grep -a -B 200 '^FAILED step' "$log"
     status=1
   done
   return "$status"
 }
 
-step "check" scripts/check.sh
-# Clippy has checked the examples, and no test runs them.
-step "build" cargo build --release --workspace --bins --tests
-# Compilers would starve the servers of other tests.
-step "build for client-go" scripts/interop.sh build
-step "build for TiDB" scripts/tidb.sh build
-step "parallel tests" in_parallel rust_tests python_tests simulator_tests
-# These have tight time bounds, so nothing runs beside them.
-step "timed tests" nextest --workspace --tests timed::
-step "timed tests over mutual TLS" over_tls --filterset "test(timed::)"
-step "console" scripts/console.sh
+all_steps() {
+  local status=0
+  in_turn check || status=1
+  in_turn build || return
+  # Compilers would starve the servers of other tests.
+  in_turn go-build || status=1
+  in_parallel "rust tls doc interop" "python scripts monitoring tidb" simulator || status=1
+  # These have tight time bounds, so nothing runs beside them.
+  in_turn timed timed-tls console || status=1
+  return "$status"
+}
+
+for name; do
+  [[ " ${steps[*]} " == *" $name "* ]] || { echo "basalt: there is no step $name; use one of: ${steps[*]}" >&2; exit 2; }
+done
+# Tests must not run an outdated binary.
+[ "$*" = check ] || selected+="build "
+
+# Ask for a password, and name what is missing, before the long wait.
+scripts/deps.sh check
+[[ $selected != *" console "* || -n ${CHROMIUM:-} ]] || scripts/deps.sh console ||
+  echo "basalt: the tests of the console will be skipped" >&2
+use_go_for tests/interop/client-go/sharedlocks ||
+  echo "basalt: Go is missing or old, so some tests of stock clients will be skipped" >&2
+
+rm -rf "$logs"
+mkdir -p "$logs"
+status=0
+export BASALT_SKIPS=$logs/skips.log
+all_steps </dev/null 2>&1 | tee "$logs/main.log" || status=1
+scripts/test-summary.sh "$logs" || status=1
+echo "== total: $SECONDS s, exit status $status"
+exit "$status"

@@ -270,12 +270,11 @@ const SCRIPTED_ELSEWHERE: [InjectedBug; 8] = [
 ];
 
 /// A few seeds must detect each injected bug. `sim --inject-all --count 20` prints the detection rates.
-#[test]
-fn injected_bugs_are_detected() {
+fn detect_injected_bugs(part: usize) {
     let (mut missed, report) = (Vec::new(), std::panic::take_hook());
     // The expected panics would bury the failure.
     std::panic::set_hook(Box::new(|_| {}));
-    for bug in InjectedBug::iter().filter(|bug| !SCRIPTED_ELSEWHERE.contains(bug)) {
+    for bug in InjectedBug::iter().filter(|bug| !SCRIPTED_ELSEWHERE.contains(bug)).skip(part).step_by(3) {
         let detects = injected_bugs::detector(bug, None);
         match (1..).take(ATTEMPTS).find(|seed| detects(*seed)) {
             Some(first) => println!("{bug:?} is detected by seed {first}"),
@@ -284,6 +283,21 @@ fn injected_bugs_are_detected() {
     }
     std::panic::set_hook(report);
     assert_eq!(missed, [], "no seed of {ATTEMPTS} detects these bugs");
+}
+
+#[test]
+fn the_first_third_of_the_injected_bugs_is_detected() {
+    detect_injected_bugs(0);
+}
+
+#[test]
+fn the_second_third_of_the_injected_bugs_is_detected() {
+    detect_injected_bugs(1);
+}
+
+#[test]
+fn the_last_third_of_the_injected_bugs_is_detected() {
+    detect_injected_bugs(2);
 }
 
 #[test]
