@@ -42,7 +42,14 @@ def test_a_read_of_many_ranges_ends_at_its_deadline(client, key, method):
     }
     request = client.filled(requests[method])
     request.context.max_execution_duration_ms = 30
+    before = client.store.metric("basalt_core_engine_seeks_total")
     assert "deadline" in region_error(client.store.ask(request), "server_is_busy").server_is_busy.reason
+    after = client.store.metric("basalt_core_engine_seeks_total")
+    request.context.max_execution_duration_ms = 0
+    del request.ranges[100:]
+    assert not client.store.ask(request).HasField("region_error")
+    whole = (client.store.metric("basalt_core_engine_seeks_total") - after) * len(ranges) / 100
+    assert after - before < whole / 2
 
 
 def test_a_long_raw_checksum_equals_that_of_its_short_parts(client, key):
