@@ -7,8 +7,6 @@ TARGET := $(or $(CARGO_TARGET_DIR),target)
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/basalt
 
 SIM_FLAGS ?= $(if $(SIM_NODES),--nodes $(SIM_NODES),explore)
-WHAT ?= kills
-NUMBER ?=
 BENCH_FLAGS ?=
 NODES ?= 3
 CORES ?=
@@ -20,6 +18,8 @@ SOAK_OPTIONS = $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) 
 FAULTS_FLAGS ?=
 TIDB_PORT ?= 4000
 TIDB_FLAGS ?=
+TIDB_changes := backup br_log_tpcc commands_log_tpcc ticdc_tpcc
+TIDB_authorization := authorization tidb br commands ticdc
 
 ### Build and run
 .PHONY: run tidb build baseline deps dist clean distclean help
@@ -88,8 +88,15 @@ interop:
 	scripts/interop.sh
 
 ## The TiDB tests that CI runs: the differential test, the feature checks and a few integration files. Skipped without Go.
+## WHAT selects a longer test instead:
+##   suite          TiDB's integration tests, for over an hour. TIDB_FLAGS="--part 1/4 --clusters 2" runs a quarter.
+##   realtikv       TiDB's Go tests for a real TiKV. Compiles TiDB with failpoints, and needs network namespaces.
+##   workloads      sysbench and TPC-C under splits, merges and kills; index creation and imports. Needs sysbench.
+##   backup         Backup and restore with br and with Basalt's commands, under faults. Needs conda for S3.
+##   changes        TPC-C under faults, through TiCDC and through log backups in S3. Needs conda.
+##   authorization  TiDB, br and TiCDC with their roles.
 tidb-test:
-	scripts/tidb.sh test $(TIDB_FLAGS)
+	scripts/tidb.sh $(or $(TIDB_$(WHAT)),$(WHAT),test) $(TIDB_FLAGS)
 
 ## A real Prometheus scrapes a TLS cluster, and checks the alert rules and the dashboard.
 ## Needs curl, OpenSSL 3, and apt or Prometheus on the path.
@@ -101,7 +108,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim throttled-test soak bitflips faults tiup-test fuzz tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test dist-test audit
+.PHONY: sim throttled-test soak bitflips faults tiup-test fuzz dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -135,30 +142,6 @@ tiup-test:
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
-## TiDB's own integration tests. They take over an hour: `TIDB_FLAGS="--part 1/4 --clusters 2"` runs a quarter. Needs Go.
-tidb-suite:
-	scripts/tidb.sh suite $(TIDB_FLAGS)
-
-## TiDB's Go tests for a real TiKV cluster. The first run compiles TiDB with failpoints. Needs Go and network namespaces.
-tidb-realtikv:
-	scripts/tidb.sh realtikv $(TIDB_FLAGS)
-
-## sysbench and TPC-C under splits, merges and kills; index creation, imports and the feature checks. Needs Go and sysbench.
-tidb-workloads:
-	scripts/tidb.sh workloads $(TIDB_FLAGS)
-
-## Backup and restore with br and with Basalt's commands, in a directory and in S3, under faults. Needs Go, and conda for S3.
-backup-test:
-	scripts/tidb.sh backup $(TIDB_FLAGS)
-
-## TPC-C under faults, through TiCDC and through log backups in S3. Needs Go and conda.
-changes-test:
-	scripts/tidb.sh backup br_log_tpcc commands_log_tpcc ticdc_tpcc $(TIDB_FLAGS)
-
-## TiDB, br and TiCDC with their roles, on a cluster that enforces authorization. Needs Go.
-authorization-test:
-	scripts/tidb.sh authorization tidb br commands ticdc $(TIDB_FLAGS)
-
 ## Run a cluster from each product of `make dist`, with the checkout and the build directories hidden. Needs root.
 dist-test:
 	scripts/dist-test.sh
@@ -168,7 +151,7 @@ audit:
 	scripts/deny.sh advisories
 
 ### Benchmarks
-.PHONY: bench headline measure ycsb tidb-bench tidb-sysbench backup-bench scan-bench core-holds size-bench pd-scale
+.PHONY: bench headline measure
 
 ## Benchmark Basalt against this machine's hardware limits, and against etcd and Redis if they are installed.
 ## BENCH_FLAGS go to `basalt perf bench`: `--steady 3600` runs an hour of steady load.
@@ -180,54 +163,18 @@ headline: build
 	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json \
 		$(if $(BASELINE),--baseline $(BASELINE) --svg $(TARGET)/headline.svg) $(BENCH_FLAGS)
 
-## Measure failover and scaling on real processes. WHAT is kills, restarts, disk, balance, scale, moves (region migration
-## between cores) or replica-moves (the same with three replicas). NUMBER counts kills, rounds, regions or MiB.
-## WHAT=hotspot puts all load on one small range; its NUMBER is split.qps-threshold.
-## WHAT=pd-regions loads three PD members with the heartbeats of NUMBER regions.
-## WHAT=sites, site-loss, catch-up and distant-cores run over delayed links, and need root.
-## WHAT=upgrade replaces BASELINE=old/basalt by this build under load, goes back, upgrades again and finalizes.
+## All other benchmarks: WHAT=help lists the cases. Their options go in BENCH_FLAGS.
 measure:
-	$(BUILD) --package basalt --package basalt-wire --bin basalt --example measure
-	$(TARGET)/release/examples/measure $(WHAT) $(or $(NUMBER),$(BASELINE))
+	@scripts/measure.sh $(or $(WHAT),kills) $(BENCH_FLAGS)
 
-## go-ycsb, workload A, raw and transactional, on three nodes. RECORDS, OPERATIONS and THREADS size it. Needs Go.
-## With BASELINE=old/basalt, compares two builds in workloads C, A and E. CASES and BENCH_FLAGS go to `basalt perf headline`.
-ycsb:
-	scripts/ycsb.sh $(BENCH_FLAGS)
-
-## Pushdown speed against the same TiDB on its built-in store. Needs Go.
-tidb-bench:
-	scripts/tidb.sh bench $(TIDB_FLAGS)
-
-## sysbench's speed through TiDB, in turn with BASELINE=old/basalt if it is given. Needs Go and sysbench.
-tidb-sysbench:
-	scripts/tidb.sh sysbench $(if $(BASELINE),--baseline $(BASELINE)) $(TIDB_FLAGS)
-
-## Backup and restore against a bare RocksDB scan and batch puts. SIZES (0.5,5) lists the data sizes in GB. Takes BENCH_FLAGS.
-backup-bench: build
-	$(TARGET)/release/basalt perf backup --json $(TARGET)/backup-bench.json $(if $(SIZES),--sizes $(SIZES)) $(BENCH_FLAGS)
-
-## The coprocessor's CPU cost per row, against a bare RocksDB iteration. NUMBER (3000000) counts rows.
-scan-bench:
-	$(BUILD) --package perf --example scan
-	$(TARGET)/release/examples/scan $(NUMBER)
-
-## The longest poll of a core under very large requests, over ROUNDS (5).
-core-holds: build
-	. scripts/env.sh && BASALT_BIN=$(TARGET)/release/basalt \
-		"$$(python_environment tests/python/requirements.txt)/bin/python" -B tests/python/core_holds.py
-
-## One node at size. WHAT=data loads NUMBER (3) GB and updates them for MINUTES (0). WHAT=connections opens NUMBER
-## (10000). WHAT=disk writes for MINUTES (3) to three disks of NUMBER (50) MB/s, and needs root. MINUTES needs NUMBER.
-## For feeds and log backups: WHAT=changes, WHAT=idle-feeds on NUMBER (10000) regions, WHAT=catch-up on NUMBER (1) tables.
-## For restores: WHAT=replay of NUMBER (600000) keys, WHAT=old-log of NUMBER (30) days, WHAT=apply of NUMBER (127) MiB.
-## WHAT=encryption and WHAT=authorization compare go-ycsb's cost with and without them, in NUMBER rounds. They need Go.
-size-bench: build
-	. scripts/env.sh && $(if $(filter encryption authorization,$(WHAT)),directory=$$(scripts/ycsb.sh build) && BASALT_YCSB=$$directory) \
-		BASALT_BIN=$(TARGET)/release/basalt PYTHONPATH=tests/python \
-		"$$(python_environment tests/python/requirements.txt)/bin/python" -B -m size_bench $(WHAT) $(if $(MINUTES),$(or $(NUMBER),$(error MINUTES needs NUMBER)),$(NUMBER)) $(MINUTES)
-
-## PD's scheduler on 200 simulated stores: convergence, CPU per heartbeat and memory. NUMBER (1000000) counts regions.
-pd-scale:
-	$(BUILD) --package pd-core --example scale
-	$(TARGET)/release/examples/scale $(NUMBER)
+# The names that these cases had as targets of their own.
+.PHONY: tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test
+.PHONY: ycsb core-holds pd-scale backup-bench scan-bench tidb-bench tidb-sysbench size-bench
+tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test:
+	$(MAKE) tidb-test WHAT=$(patsubst tidb-%,%,$(@:-test=))
+ycsb core-holds pd-scale backup-bench scan-bench:
+	scripts/measure.sh $(@:-bench=) $(BENCH_FLAGS)
+tidb-bench tidb-sysbench:
+	scripts/measure.sh $(if $(filter tidb-bench,$@),pushdown,sysbench) $(TIDB_FLAGS)
+size-bench:
+	scripts/measure.sh $(patsubst disk,slow-disks,$(WHAT:catch-up=feed-catch-up))

@@ -1,6 +1,6 @@
 //! Compares the CPU cost of three plans with that of a bare RocksDB iteration over the same cached rows.
 //!
-//! `make scan-bench` runs it. The table is like TPC-H's lineitem; the plans are a count and the shapes of Q6 and Q1.
+//! `make measure WHAT=scan` runs it. The table is like TPC-H's lineitem; the plans are a count and the shapes of Q6 and Q1.
 
 use std::error::Error;
 use std::hint::black_box;

@@ -1,4 +1,4 @@
-"""The benchmark of `make core-holds`: the longest poll of a core under very large requests.
+"""The benchmark of `make measure WHAT=core-holds`: the longest poll of a core under very large requests.
 
 Polls are timed by the wall clock, which preemption can only lengthen. The least of several rounds is therefore the best
 bound on their CPU time.

@@ -120,7 +120,10 @@ impl Plan {
             ensure!(build.is_file(), "the build {} is not a file", build.display());
         }
         let can_run = |case: &Headline| args.go_ycsb.is_some() || !go_ycsb::is_case(*case);
-        ensure!(args.only.iter().all(can_run), "the go-ycsb cases need --go-ycsb; `make ycsb BASELINE=…` builds it");
+        ensure!(
+            args.only.iter().all(can_run),
+            "the go-ycsb cases need --go-ycsb; `make measure WHAT=ycsb BASELINE=…` builds it"
+        );
         let is_chosen = |case: &Headline| can_run(case) && (args.only.is_empty() || args.only.contains(case));
         let cases = Headline::value_variants().iter().copied().filter(is_chosen).collect();
         let window = Duration::from_millis(args.millis) * 2;

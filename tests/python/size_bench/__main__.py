@@ -1,4 +1,4 @@
-"""The benchmarks of `make size-bench`."""
+"""The benchmarks of `make measure`."""
 
 import sys
 import tempfile

@@ -1,6 +1,6 @@
 //! Runs PD's region tree and scheduler against 200 simulated stores, and reports what they cost.
 //!
-//! `make pd-scale` runs it. The argument is the number of regions. Four zones of 40 stores start balanced, with the
+//! `make measure WHAT=pd-scale` runs it. The argument is the number of regions. Four zones of 40 stores start balanced, with the
 //! leaders of a tenth of the regions pinned to the first zone by rules. Then a fifth zone joins, and the second is lost.
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! Benchmarks on local processes. `make help` lists them under `measure`.
+//! Benchmarks on local processes. `make measure WHAT=help` lists them.
 
 mod balance;
 mod bank;

@@ -1,0 +1,84 @@
+#!/usr/bin/env bash
+# The benchmarks of `make measure`. Usage: scripts/measure.sh CASE [OPTION...]. The case `help` lists them.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+# The name, the command, and what it measures.
+cases='
+kills          | cluster kills         | Write outages after NUMBER (30) kills of a leader
+restarts       | cluster restarts      | Write outages in NUMBER (3) rolling restarts
+disk           | cluster disk          | Write outages when a Raft log hangs or fails, in NUMBER (10) rounds
+upgrade        | cluster upgrade       | An upgrade from BASELINE=old/basalt under load, the way back, and the finalization
+balance        | cluster balance       | Rebalancing of NUMBER (60) regions as nodes join and drain
+hotspot        | cluster hotspot       | All load on one small range, with a split.qps-threshold of NUMBER (300)
+moves          | cluster moves         | The migration of NUMBER (512) MiB between cores
+replica-moves  | cluster replica-moves | The migration of NUMBER (256) MiB with three replicas
+scale          | cluster scale         | NUMBER (5000) idle regions
+pd-regions     | cluster pd-regions    | Three PD members under the heartbeats of NUMBER (1000000) regions
+pd-scale       | example pd-core scale | The scheduler with 200 simulated stores and NUMBER (1000000) regions
+sites          | cluster sites         | Latency over delayed links. Needs root.
+site-loss      | cluster site-loss     | The loss of a distant site. Needs root.
+catch-up       | cluster catch-up      | A replica that catches up over a delayed link. Needs root.
+distant-cores  | cluster distant-cores | Migrations between cores over delayed links. Needs root.
+ycsb           | scripts/ycsb.sh       | go-ycsb. Takes RECORDS, OPERATIONS and THREADS, or BASELINE and CASES. Needs Go.
+pushdown       | scripts/tidb.sh bench | Pushdown against the same TiDB on its built-in store. Needs Go.
+sysbench       | sysbench              | sysbench through TiDB, in turn with a BASELINE of 0.2.0 or newer. Needs Go and sysbench.
+scan           | example perf scan     | The cost of each of NUMBER (3000000) rows in the coprocessor, against bare RocksDB
+backup         | backup                | Backup and restore of SIZES (0.5,5) GB, against a bare scan and batch puts
+core-holds     | module core_holds     | The longest poll of a core under very large requests, over ROUNDS (5)
+data           | size data             | A node that loads NUMBER (3) GB, and updates them for MINUTES (0)
+connections    | size connections      | NUMBER (10000) idle connections
+slow-disks     | size disk             | Writes to three disks of NUMBER (50) MB/s for MINUTES (3). Needs root.
+changes        | size changes          | The lag and the cost of a feed and of a log backup
+idle-feeds     | size idle-feeds       | Their cost on NUMBER (10000) idle regions
+feed-catch-up  | size catch-up         | A feed that catches up on NUMBER (1) tables
+replay         | size replay           | The restore of a log with NUMBER (600000) keys
+old-log        | size old-log          | The S3 requests for a log of NUMBER (30) days
+apply          | size apply            | Apply of one part of NUMBER (127) MiB
+encryption     | with_ycsb encryption  | go-ycsb with and without encryption, in NUMBER rounds. Needs Go.
+authorization  | with_ycsb authorization | go-ycsb with and without authorization, in NUMBER rounds. Needs Go.
+'
+
+example() {
+  cargo build --release --package feature-set --package "$1" --example "$2"
+  "$BASALT_TARGET_DIR/release/examples/$2" "${@:3}" ${NUMBER:+"$NUMBER"}
+}
+
+cluster() {
+  build_basalt
+  NUMBER=${NUMBER:-${BASELINE:-}} example basalt-wire measure "$@"
+}
+
+sysbench() {
+  scripts/tidb.sh sysbench ${BASELINE:+--baseline "$BASELINE"} "$@"
+}
+
+backup() {
+  build_basalt
+  "$BASALT_TARGET_DIR/release/basalt" perf backup --json "$BASALT_TARGET_DIR/backup-bench.json" ${SIZES:+--sizes "$SIZES"} "$@"
+}
+
+module() {
+  build_basalt
+  BASALT_BIN=$BASALT_TARGET_DIR/release/basalt PYTHONPATH=tests/python \
+    "$(python_environment tests/python/requirements.txt)/bin/python" -B -m "$@"
+}
+
+size() {
+  [ -z "${MINUTES:-}" ] || : "${NUMBER:?MINUTES needs it}"
+  module size_bench "$@" ${NUMBER:+"$NUMBER"} ${MINUTES:+"$MINUTES"}
+}
+
+with_ycsb() {
+  local directory
+  directory=$(scripts/ycsb.sh build)
+  BASALT_YCSB=$directory size "$@"
+}
+
+if ! read -ra command < <(awk -F ' *[|] ' -v name="${1:-}" 'NF && $1 == name { print $2 }' <<<"$cases"); then
+  echo "usage: make measure WHAT=case" >&2
+  awk -F '|' '{ print $1 $3 }' <<<"$cases" >&2
+  [ "${1:-}" = help ] && exit 0 || exit 2
+fi
+. scripts/lib.sh
+"${command[@]}" "${@:2}"
