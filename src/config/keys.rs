@@ -290,7 +290,7 @@ keys! {
     #[key("log-backup.initial-scan-rate-limit", "size")]
     log_backup_scan_rate: u64 = shard::LogBackupConfig::default().scan_bytes_per_second,
 
-    /// A region is collected once this, less 1, is the share of its garbage. Values from 0 to 1 act like 1, and those
+    /// GC sweeps a region when enough of it is garbage: 1.1 means 10%. Values from 0 to 1 act like 1, and those
     /// above 1.5 like 1.5. A negative value stops all GC. Can be changed at run time.
     #[key("gc.ratio-threshold", "number")]
     gc_ratio: f64 = shard::NodeResources::DEFAULT_GC_RATIO,
@@ -492,8 +492,8 @@ keys! {
     #[key("basalt.gc-poll-interval", "duration")]
     gc_poll_interval: Duration = GcConfig::default().poll_interval,
     /// Bandwidth limit per node for the reads and deletes of GC, and again for size checks; at least 1 MiB, or 0 for no
-    /// limit. Default: 32 MiB. GC exceeds the default once the garbage that is due would take more than 10 minutes to read.
-    /// Inline values that GC reads count only against the disk budget.
+    /// limit. GC exceeds the default once the garbage that is due would take more than 10 minutes to read.
+    /// Inline values that GC reads count only against the disk budget. Default: 32 MiB.
     #[key("basalt.gc-io-max-bytes-per-sec", "size")]
     gc_bytes_per_second: Option<u64> = None,
 }

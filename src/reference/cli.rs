@@ -28,6 +28,9 @@ accept requests, and stop on SIGTERM or SIGINT.
 | `BASALT_LOG_FORMAT` | `json` for one JSON object per line. Defaults to plain text. |
 ";
 
+/// A subcommand with more arguments gets a section instead of a table row.
+const ROW_ARGUMENTS_MAX: usize = 3;
+
 fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|child| !child.is_hide_set() && child.get_name() != "help")
 }
@@ -37,7 +40,8 @@ fn sentence(help: Option<&clap::builder::StyledStr>) -> String {
     help.map(|help| format!("{}.", help.to_string().trim_end_matches('.'))).unwrap_or_default()
 }
 
-fn argument_row(command: &Command, arg: &Arg) -> String {
+/// Returns the name, the default and the description.
+fn argument_cells(command: &Command, arg: &Arg) -> [String; 3] {
     let mut description = sentence(arg.get_long_help().or(arg.get_help()));
     let mut default = String::new();
     if arg.get_action().takes_values() {
@@ -59,24 +63,50 @@ fn argument_row(command: &Command, arg: &Arg) -> String {
     if let Some(variable) = arg.get_env() {
         description += &format!(" Environment: `{}`.", variable.display());
     }
-    row(&[&format!("`{arg}`"), if arg.is_required_set() { "required" } else { &default }, &description])
+    [format!("`{arg}`"), if arg.is_required_set() { "required".into() } else { default }, description]
 }
 
-/// Appends the sections of `command` and its subcommands. A global flag appears only where it is declared.
+/// A global flag appears only where it is declared.
+fn own_arguments<'a>(command: &'a Command, parent: &Command) -> Vec<&'a Arg> {
+    let is_inherited =
+        |arg: &Arg| arg.is_global_set() && parent.get_arguments().any(|own| own.get_id() == arg.get_id());
+    command.get_arguments().filter(|arg| !arg.is_hide_set() && arg.get_id() != "help" && !is_inherited(arg)).collect()
+}
+
+fn command_row(command: &Command, parent: &Command) -> String {
+    let (mut usage, mut about) =
+        (command.get_name().to_owned(), sentence(command.get_long_about().or(command.get_about())));
+    for arg in own_arguments(command, parent) {
+        usage += &if arg.is_positional() || arg.is_required_set() { format!(" {arg}") } else { format!(" [{arg}]") };
+        let [name, default, mut description] = argument_cells(command, arg);
+        if !default.is_empty() && !arg.is_required_set() {
+            description += &format!(" Default: {default}.");
+        }
+        if !description.is_empty() {
+            about += &format!("<br>{name}: {}", description.trim());
+        }
+    }
+    row(&[&format!("`{usage}`"), &about.replace("\n\n", " ")])
+}
+
+/// Appends the sections of `command` and its subcommands.
 fn describe(page: &mut String, command: &Command, parent: &Command, path: &str) {
     let level = "#".repeat(path.split(' ').count().min(4));
     let about = sentence(command.get_long_about().or(command.get_about()));
     let usage = command.clone().render_usage().to_string().replace("\n       ", "\n");
     *page += &format!("\n{level} {path}\n\n{about}\n\n```text\n{}\n```\n", usage.trim_start_matches("Usage: "));
-    let is_inherited =
-        |arg: &Arg| arg.is_global_set() && parent.get_arguments().any(|own| own.get_id() == arg.get_id());
-    let is_listed = |arg: &&Arg| !arg.is_hide_set() && arg.get_id() != "help" && !is_inherited(arg);
-    let arguments: Vec<&Arg> = command.get_arguments().filter(is_listed).collect();
+    let arguments = own_arguments(command, parent);
     if arguments.iter().any(|arg| arg.get_help().is_some()) {
         *page += &table_header(&["Argument", "Default", "Description"]);
-        page.extend(arguments.into_iter().map(|arg| argument_row(command, arg)));
+        page.extend(arguments.into_iter().map(|arg| row(&argument_cells(command, arg).each_ref().map(String::as_str))));
     }
-    for child in visible_subcommands(command) {
+    let (simple, others): (Vec<_>, Vec<_>) = visible_subcommands(command)
+        .partition(|child| !child.has_subcommands() && own_arguments(child, command).len() <= ROW_ARGUMENTS_MAX);
+    if !simple.is_empty() {
+        *page += &table_header(&["Subcommand", "Description"]);
+        page.extend(simple.into_iter().map(|child| command_row(child, command)));
+    }
+    for child in others {
         describe(page, child, command, &format!("{path} {}", child.get_name()));
     }
 }
