@@ -42,13 +42,14 @@ def test_a_read_of_many_ranges_ends_at_its_deadline(client, key, method):
     }
     request = client.filled(requests[method])
     request.context.max_execution_duration_ms = 30
-    before = client.store.metric("basalt_core_engine_seeks_total")
+    work = {"RawBatchScan": "basalt_core_engine_seeks_total", "RawChecksum": "basalt_core_blocking_total"}[method]
+    before = client.store.metric(work)
     assert "deadline" in region_error(client.store.ask(request), "server_is_busy").server_is_busy.reason
-    after = client.store.metric("basalt_core_engine_seeks_total")
+    after = client.store.metric(work)
     request.context.max_execution_duration_ms = 0
     del request.ranges[100:]
     assert not client.store.ask(request).HasField("region_error")
-    whole = (client.store.metric("basalt_core_engine_seeks_total") - after) * len(ranges) / 100
+    whole = (client.store.metric(work) - after) * len(ranges) / 100
     assert after - before < whole / 2
 
 
