@@ -14,7 +14,7 @@ use super::harness::{RunningNode, STORE, SimBackend, context};
 const TICK: Duration = Duration::from_millis(100);
 /// Enough ticks for a flush to be retried more than once.
 const TICKS: u32 = 30;
-const VALUE: usize = 3000;
+pub(super) const VALUE: usize = 3000;
 
 pub(super) fn region() -> metapb::Region {
     metapb::Region {

@@ -6,7 +6,7 @@ use executor::Class;
 use shard::InjectedBug;
 
 use super::crash_points::NEXT_FLUSH_TIME;
-use super::disk_full::{has_key, region, run_ticks, write};
+use super::disk_full::{VALUE, has_key, region, run_ticks, write};
 use super::harness::{Harness, SimBackend};
 
 /// They fill more than one segment of the log.
@@ -32,7 +32,9 @@ fn crash_after_slow_flush(seed: u64, bug: Option<InjectedBug>) -> Result<(), Str
         write(&node, WRITES).await.expect("a write");
         run_ticks(&node).await;
         node.shared.backend.set_full(false);
-        Ok(())
+        // The log purges lazily, so the crash alone would not show that it has given these entries up.
+        let kept = node.shard(0).ctx.metrics.log_unflushed_bytes.get();
+        if kept >= (WRITES * VALUE) as u64 { Ok(()) } else { Err(format!("the log needs only {kept} bytes")) }
     })?;
     harness.run_scenario(async |node| {
         node.wait_until_serving().await?;
@@ -42,7 +44,8 @@ fn crash_after_slow_flush(seed: u64, bug: Option<InjectedBug>) -> Result<(), Str
 
 #[test]
 fn writes_during_a_flush_survive_a_crash_after_it() {
-    (0..8).for_each(|seed| assert_eq!(crash_after_slow_flush(seed, None), Ok(()), "seed {seed}"));
-    let with_bug = |seed| std::panic::catch_unwind(|| crash_after_slow_flush(seed, Some(InjectedBug::FlushMarksAtEnd)));
-    assert!((0..8).any(|seed| !matches!(with_bug(seed), Ok(Ok(())))), "no seed detects the bug");
+    for seed in 0..4 {
+        assert_eq!(crash_after_slow_flush(seed, None), Ok(()), "seed {seed}");
+        assert!(crash_after_slow_flush(seed, Some(InjectedBug::FlushMarksAtEnd)).is_err(), "seed {seed}");
+    }
 }
