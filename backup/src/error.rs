@@ -79,7 +79,7 @@ pub enum Error {
     NotReplaced(String),
     #[error(
         "the range may hold other keys than the restored base of this incremental backup, so it would not equal the \
-         moment; begin again with the full backup and --replace"
+         moment; begin again with the full backup and --replace (a minute later, if keys were destroyed while PD was down)"
     )]
     OtherBase,
     #[error(

@@ -239,6 +239,21 @@ def test_a_destruction_is_noticed_on_a_node_whose_clock_is_behind_pd(start, key,
         assert "other keys" in fails(cluster, *restore(tmp_path, "latest", "part"))
 
 
+def test_a_destruction_of_other_keys_does_not_cost_the_moment_before_a_range_delete(cluster, key, tmp_path):
+    row, moments = key + b"a", {}
+    with logging(cluster, tmp_path):
+        back_up(cluster, tmp_path, row)
+        for value in b"1", b"2", b"3":
+            logged_moment(cluster)
+            assert not ask(cluster, key, kv.UnsafeDestroyRangeRequest(start_key=key + b"x", end_key=key + b"y")).error
+            write(cluster, {row: value})
+            moments[cluster.timestamps(1)] = value
+            assert not ask(cluster, key, kv.DeleteRangeRequest(start_key=row, end_key=row + b"z")).error
+    for moment, value in moments.items():
+        succeeds(cluster, *restore(tmp_path, moment), "--replace")
+        assert read(cluster, key) == {row: value}
+
+
 def test_a_batch_of_several_entries_restores_the_last_value_of_a_key(v2, tmp_path):
     key = b"r\0\0\0twice"
     others = [{"key": b"r\0\0\0other%d" % number, "value": bytes(100_000)} for number in range(90)]

@@ -16,7 +16,9 @@ mod stream;
 pub(crate) mod subscription;
 
 use std::any::Any;
-use std::rc::Rc;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -76,6 +78,8 @@ pub struct CdcEndpoint {
     metrics: Rc<CdcMetrics>,
     resolver: Rc<Resolver>,
     conversions: Arc<Semaphore>,
+    /// The feeds of a log backup.
+    log_feeds: RefCell<BTreeMap<base::RegionId, Vec<Weak<feed::Feed>>>>,
 }
 
 impl CdcEndpoint {
@@ -95,8 +99,23 @@ impl CdcEndpoint {
             resolver: Resolver::new(service, limits.clone(), metrics.clone(), pace),
             metrics,
             conversions: Semaphore::new(CONVERSIONS_MAX),
+            log_feeds: RefCell::default(),
             limits,
         })
+    }
+
+    /// Returns whether a log's subscription to `region` gets no more writes, as after an import or a destruction. Its
+    /// task notices that only in the resolver's next round.
+    pub(crate) fn is_log_interrupted(&self, region: base::RegionId) -> bool {
+        let feeds = self.log_feeds.borrow();
+        feeds.get(&region).into_iter().flatten().filter_map(Weak::upgrade).any(|feed| feed.tap.check().is_err())
+    }
+
+    fn forget_ended_feeds(&self, region: base::RegionId) {
+        let feeds = &mut *self.log_feeds.borrow_mut();
+        let mut running = feeds.remove(&region).unwrap_or_default();
+        running.retain(|feed| feed.strong_count() > 0);
+        feeds.extend((!running.is_empty()).then_some((region, running)));
     }
 
     /// Adds the service to `router`.

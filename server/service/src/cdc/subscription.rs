@@ -61,6 +61,7 @@ pub(crate) async fn serve(endpoint: Rc<CdcEndpoint>, registration: Box<Registrat
         Ok(subscription) => subscription.follow().await,
         Err(error) => error,
     };
+    endpoint.forget_ended_feeds(region);
     if matches!(error, FeedError::Read(ReadError::Corrupt(_))) {
         Box::pin(start_repair_on(&endpoint.service.host, region)).await;
     }
@@ -103,6 +104,9 @@ impl<'a> Subscription<'a> {
         let (feed, plan) = open_when_settled(endpoint, registration).await?;
         let view = feed.tap.view()?.fill_cache(false);
         endpoint.resolver.add(&feed);
+        if feed.selection.is_log {
+            endpoint.log_feeds.borrow_mut().entry(subscriber.region()).or_default().push(Rc::downgrade(&feed));
+        }
         let lock_charge = subscriber.budget().lock_quota.force(0);
         let mut subscription = Subscription {
             endpoint,

@@ -90,13 +90,14 @@ impl LogFollower for Follower {
     fn is_catching_up(&self, id: RegionId, (start, end): &(Bytes, Bytes)) -> bool {
         let shard = self.service.host.local(id).ok().filter(|shard| shard.is_leader(id));
         let Some(region) = shard.and_then(|shard| shard.region_by_id(id)) else { return false };
+        let is_interrupted = self.endpoint.is_log_interrupted(id);
         let is_behind = |(number, range): (usize, &cdc::Selection)| {
             keys::overlaps(&range.start, &range.end, start, end)
                 && self
                     .subscribed
                     .borrow()
                     .get(&(id, number))
-                    .is_none_or(|one| !one.follows(&region) && !one.has_failed())
+                    .is_none_or(|one| is_interrupted || (!one.follows(&region) && !one.has_failed()))
         };
         !self.recorder.is_stopped()
             && self.recorder.has_room()
