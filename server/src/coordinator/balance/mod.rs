@@ -192,13 +192,13 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
                 if cause == Cause::Drain && !matches!(error, MigrationError::Region(RegionError::NotLeader { .. })) =>
             {
                 tracing::info!(region = %ticket.region, shard = %ticket.source, %error, "a region cannot leave its draining shard yet");
-                let pause = DRAIN_RETRY_DELAY * balancer.failures.borrow_mut().record(&ticket, &error);
+                let pause = DRAIN_RETRY_DELAY * balancer.failures.borrow_mut().record(&ticket, &error, true);
                 balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, pause);
                 executor::sleep(FAILURE_BACKOFF).await;
             }
             Err(error) => {
                 tracing::debug!(?ticket, %error, "failed to migrate a region");
-                let factor = balancer.failures.borrow_mut().record(&ticket, &error);
+                let factor = balancer.failures.borrow_mut().record(&ticket, &error, false);
                 balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region, factor);
                 executor::sleep(FAILURE_BACKOFF).await;
             }
