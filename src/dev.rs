@@ -90,6 +90,11 @@ async fn start(args: &DevArgs, size: Size, config: &Config, children: &mut Vec<P
     let address = |pd: &Value| pd["address"].as_str().map(str::to_owned);
     let addresses: Option<Vec<String>> = pds.iter().map(address).collect();
     let pd_address = addresses.context("the ready line of PD has no address")?.join(",");
+    // The file makes the next start wait too, if this one is interrupted.
+    let unreplicated = data_dir.join("unreplicated");
+    if size.stored_nodes < replicas::VOTERS && size.nodes >= replicas::VOTERS {
+        std::fs::write(&unreplicated, "").with_context(|| format!("failed to create {}", unreplicated.display()))?;
+    }
     let mut nodes = Vec::new();
     for number in 1..=size.nodes {
         let mut command = node_command(args, size, &binary, &data_dir, number, &pd_address);
@@ -113,8 +118,9 @@ async fn start(args: &DevArgs, size: Size, config: &Config, children: &mut Vec<P
         }
         nodes.push(launch(format!("node {number}"), command, size.nodes > 1, children).await?);
     }
-    if size.is_new && size.nodes >= replicas::VOTERS {
+    if unreplicated.exists() && size.nodes >= replicas::VOTERS {
         replicas::wait(&pd_address, config).await;
+        drop(std::fs::remove_file(unreplicated));
     }
     let first = &pds[0];
     Ok(serde_json::json!({

@@ -6,8 +6,7 @@ use basalt::cli::DevArgs;
 pub(super) struct Size {
     pub(super) nodes: usize,
     pub(super) pds: u16,
-    /// No node has run in the data directory.
-    pub(super) is_new: bool,
+    pub(super) stored_nodes: usize,
 }
 
 impl Size {
@@ -22,7 +21,7 @@ impl Size {
         let size = Size {
             nodes: args.nodes.unwrap_or(nodes.max(1).into()),
             pds: args.pds.unwrap_or(pds.max(1)),
-            is_new: nodes == 0,
+            stored_nodes: nodes.into(),
         };
         for (flag, started, stored) in [("--nodes", size.nodes, nodes), ("--pds", size.pds.into(), pds)] {
             if started < usize::from(stored) {

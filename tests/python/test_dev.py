@@ -27,6 +27,8 @@ def test_settings_and_cores_override_the_small_size(tmp_path, cores, config, siz
 
 
 def test_a_cluster_is_ready_with_its_replicas_and_restarts_with_all_nodes(tmp_path):
+    with dev(tmp_path, cores=None, keeps_data=True):
+        pass
     with dev(tmp_path, nodes=3, cores=None, keeps_data=True) as about:
         [region] = Ctl(about["pd"]).json("region")["regions"]
         assert [peer["role_name"] for peer in region["peers"]] == ["Voter"] * 3
