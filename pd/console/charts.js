@@ -59,7 +59,12 @@ function lineChart(id, format, lines) {
   });
   const plot = plotIn(id, {
     height: 170,
-    legend: { markers: { dash: (_, index) => (lines[index - 1]?.dashed ? "dashed" : "solid") } },
+    legend: {
+      markers: {
+        dash: (_, index) => (lines[index - 1].dashed ? "dashed" : "solid"),
+        fill: (_, index) => (lines[index - 1].dashed ? "none" : color(lines[index - 1].color)),
+      },
+    },
     cursor: { drag: { x: false }, sync: { key: "time" } },
     scales: { x: { range: timeRange }, y: { range: (_plot, _min, max) => [0, 1.1 * (max || 1)] } },
     axes: [timeAxis(), axis({ size: 62, values: (_, ticks) => ticks.map(format) })],
