@@ -1,5 +1,6 @@
 """A restore that succeeds equals its moment: in place, repeated, and after unusual writes."""
 
+import json
 import signal
 import time
 
@@ -252,6 +253,16 @@ def test_a_destruction_of_other_keys_does_not_cost_the_moment_before_a_range_del
     for moment, value in moments.items():
         succeeds(cluster, *restore(tmp_path, moment), "--replace")
         assert read(cluster, key) == {row: value}
+
+
+def test_a_destruction_is_dated_after_its_wait_for_the_log(cluster, folder, key, tmp_path):
+    with logging(cluster, tmp_path):
+        # The lock holds the checkpoint back for as long as the destruction waits.
+        before = cluster.timestamps(1)
+        assert not ask(cluster, key, prewrite(before, put(key), lock_ttl=10**8)).errors
+        assert not ask(cluster, key, kv.UnsafeDestroyRangeRequest(start_key=key, end_key=key + b"z")).error
+    records = json.loads((folder / "moments/data/node-1/destroyed-ranges.json").read_text())["state"]
+    assert max(record["destroyed_ts"] for record in records) - before > 1000 << 18
 
 
 def test_a_batch_of_several_entries_restores_the_last_value_of_a_key(v2, tmp_path):

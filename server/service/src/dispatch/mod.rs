@@ -40,12 +40,16 @@ impl TikvService {
         if start >= end {
             return Ok(());
         }
-        // A restore must notice a destruction that follows it. But this frees space, so it also runs without PD.
-        let ts = self.concurrency.clock.fetch(&self.host, SHORT_PD_TIMEOUT).await.ok().map(|ts| ts.0);
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
         Box::pin(shard::import::checkpoint_log(&self.host, (start.clone(), end.clone()))).await;
-        let destroy = Box::pin(shard::admin::destroy_on_node(&self.host, start.clone(), end.clone(), ts));
-        shard::import::unlogged(&self.host, (start, end), destroy, |_| true).await.map_err(|error| error.to_string())
+        let range = (start.clone(), end.clone());
+        let destroy = Box::pin(async {
+            // A restore must notice a destruction that follows its start, so this comes after the waits for the log.
+            // A destruction frees space, so it also runs without PD.
+            let ts = self.concurrency.clock.fetch(&self.host, SHORT_PD_TIMEOUT).await.ok().map(|ts| ts.0);
+            shard::admin::destroy_on_node(&self.host, start, end, ts).await
+        });
+        shard::import::unlogged(&self.host, range, destroy, |_| true).await.map_err(|error| error.to_string())
     }
 
     /// Returns the lowest safe timestamp of this store's peers in `range`, or 0 if none is known.
