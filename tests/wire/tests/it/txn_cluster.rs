@@ -319,7 +319,7 @@ async fn check_detector_rpc(client: &Client) {
 
 #[test]
 fn follower_reads_are_repeatable() {
-    let cluster = Cluster::replicated(3, 1, "");
+    let cluster = Cluster::replicated(3, 1, STEADY_LEADERS);
     block_on(async {
         let client = Client { clients: Clients::connect(&cluster).await, dead: None };
         let key = bytes("read");
