@@ -12,6 +12,7 @@
 
 pub mod command;
 mod release;
+mod replica;
 pub mod rpc;
 mod secrets;
 pub mod shallow;
@@ -38,6 +39,8 @@ macro_rules! packages {
 packages! {
     /// The backup service, external storage and the metadata of a backup.
     backup = "backup";
+    /// The services that only Basalt's nodes have: the comparison of replicas, imports and restores.
+    basalt = "basalt";
     /// Change data capture.
     cdcpb = "cdcpb";
     /// Coprocessor requests and responses.

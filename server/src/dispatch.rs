@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use base::{CoreId, RegionId};
 use executor::{Class, MailboxReceiver, Task};
+use proto::basalt::ReplicaService;
 use proto::deadlock::DeadlockService;
 use proto::logbackup::LogBackupService;
 use proto::raft_serverpb::RaftMessage;
@@ -15,7 +16,6 @@ use shard::{
     gc, lifecycle, migration, snapshot,
 };
 
-use crate::compare::ReplicaService;
 use crate::coordinator::Coordinator;
 use crate::coordinator::regions::uninitialized::step_uninitialized;
 use crate::node::destroyed::{record_destruction, record_ranges};
@@ -50,9 +50,9 @@ pub(crate) fn start(
     let router = service::backup::add_service(router, &service, node.backup_workers.clone());
     let cdc = service::cdc::CdcEndpoint::new(&service, node.cdc_limits.clone());
     let router = cdc.add_to(router).add(diagnostics::service(&node.config.data_dir));
-    let router = service::import::add_services(router, host, &node.config.shard);
-    let router = service::import::add_check_service(router, &service, &node.config.shard);
-    let router = router.add(Rc::new(ReplicaService { node: node.clone(), host: host.clone() }));
+    let router = service::import::add_services(router, &service, &node.config.shard);
+    let replicas = Rc::new(crate::compare::service::Endpoint { node: node.clone(), host: host.clone() });
+    let router = router.add(Rc::new(ReplicaService::new(replicas)));
     let log_backup = Rc::new(crate::log_backup::service::Endpoint { node: node.clone(), host: host.clone() });
     let router = router.add(Rc::new(LogBackupService::new(log_backup)));
     let metrics = Rc::new(net::NetMetrics::default());

@@ -22,7 +22,7 @@ pub use index::{CHECKPOINT_DIR, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, LOCK_
 pub use keys::Keys;
 pub use part::{Entries, PART_BYTES_MAX, pack, unpack};
 pub use sealed::{seal, unseal};
-pub use version::{WriteRowsRequest, is_raw_key, stored_pairs};
+pub use version::{is_raw_key, stored_pairs};
 
 /// Why a file cannot be written or read.
 #[derive(Debug, thiserror::Error)]

@@ -6,18 +6,6 @@ use mvcc::raw::RawMode;
 use mvcc::txn::{TimeStamp, WriteKind, WriteRecord, key};
 use proto::cdcpb::event::Row;
 use proto::cdcpb::event::row::OpType;
-use proto::kvrpcpb::Context;
-
-/// The request of `basalt.Restore/WriteRows`, which stores rows at their timestamps. The response is that of an ingest.
-#[derive(prost::Message)]
-pub struct WriteRowsRequest {
-    /// Addresses the region's leader.
-    #[prost(message, optional, tag = "1")]
-    pub context: Option<Context>,
-    /// Committed rows.
-    #[prost(message, repeated, tag = "2")]
-    pub rows: Vec<Row>,
-}
 
 /// Returns whether a key with versions is raw. It may be encoded or not.
 pub fn is_raw_key(is_api_v2: bool, key: &[u8]) -> bool {

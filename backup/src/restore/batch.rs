@@ -2,12 +2,12 @@
 
 use std::ops::Range;
 
-use backup_log::WriteRowsRequest;
 use base::codec::memcomparable;
 use bytes::Bytes;
 use client::Attempt;
 use prost::Message as _;
 use prost::encoding::uint64;
+use proto::basalt::WriteRowsRequest;
 use proto::cdcpb::event::Row;
 use proto::import_sstpb::IngestResponse;
 use proto::kvrpcpb::Context;

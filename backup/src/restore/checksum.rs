@@ -5,10 +5,11 @@
 
 use client::{Attempt, Failure, Region};
 use prost::Message as _;
+use proto::basalt::RestoreClient;
 use proto::import_sstpb::DownloadRequest;
 use proto::kvrpcpb::{self as kv, ApiVersion};
-use proto::rpc::{Channel as _, Code};
-use proto::{coprocessor as cop, rpc, tipb};
+use proto::rpc::Code;
+use proto::{coprocessor as cop, tipb};
 
 use super::Run;
 use super::download::new_uuid;
@@ -19,7 +20,6 @@ use crate::{Error, Mode, Result, Summary};
 
 /// The type of a coprocessor request for a checksum.
 const CHECKSUM: i64 = 105;
-const CHECK_RAW: &str = "/basalt.Restore/CheckRaw";
 
 pub(super) enum Comparison {
     Equal,
@@ -108,13 +108,13 @@ impl Run<'_> {
 
     async fn check_raw(&self, region: &Region, mut request: DownloadRequest) -> Attempt<Comparison> {
         request.context = Some(self.cluster.context(region, b""));
-        let channel = self.cluster.channel(region.leader.store_id).await?;
-        let response = match channel.unary(CHECK_RAW, self.download_context(&request), rpc::encode(&request)).await {
+        let client = RestoreClient::new(self.cluster.channel(region.leader.store_id).await?);
+        let response = match client.check_raw(self.download_context(&request), &request).await {
             // TiKV and release 0.2.0 lack the method.
             Err(status) if status.code == Code::Unimplemented => return Ok(Comparison::Impossible),
             response => response?,
         };
-        let kv::RawScanResponse { region_error, mut kvs } = rpc::decode(response)?;
+        let kv::RawScanResponse { region_error, mut kvs } = response;
         client::check(region_error)?;
         Ok(kvs.pop().map_or(Comparison::Equal, |pair| Comparison::Different(Error::KeyDiffers(pair.key))))
     }

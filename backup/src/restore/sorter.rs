@@ -116,9 +116,11 @@ mod tests {
                 let (mut merge, _) = sorter.finish().await?;
                 let mut batch = Batch::new(7, 0);
                 while merge.visit(9000, |record| batch.push(record.key(), record.change())).expect("readable") {}
-                let decode =
-                    |rows| proto::rpc::decode::<backup_log::WriteRowsRequest>(batch.request(Default::default(), rows));
+                let decode = |rows| {
+                    proto::rpc::decode::<proto::basalt::WriteRowsRequest>(batch.request(Default::default(), rows))
+                };
                 let rows = [0..5, 5..batch.count()].into_iter().flat_map(|rows| decode(rows).expect("a request").rows);
+                let rows = rows.map(|row| proto::rpc::decode::<Row>(row).expect("a row"));
                 assert!(rows.eq(newest.into_iter().map(|pair| Row { start_ts: 7, commit_ts: 7, ..row(pair) })));
             }
             Ok(())

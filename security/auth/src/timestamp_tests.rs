@@ -20,7 +20,7 @@ const UNCHECKED: &[&str] = &[
      PrewriteRequest.max_commit_ts ForUpdateTSConstraint TxnHeartBeatRequest.start_version MvccGetByStartTsRequest
      BackupRequest.start_version ChangeDataRequest.checkpoint_ts DuplicateDetectRequest.min_commit_ts KVMeta
      RewriteRule.ignore_after_timestamp RewriteRule.ignore_before_timestamp FlashbackToVersionRequest.version
-     PrepareFlashbackToVersionRequest.version",
+     PrepareFlashbackToVersionRequest.version Removals.safe_point",
     // Kept in memory as the identity or the status of one transaction.
     "TxnStatus LockHolder WaitForEntry ReplaceLockByKeyItem",
     // Closed to tenants. The node's handler compares them with PD's clock.

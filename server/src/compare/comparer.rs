@@ -6,17 +6,15 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use pd_client::{Difference, PdClient, PdClientError, ReplicaHash};
+use proto::basalt::{ReplicaClient, ReplicaRequest, ReplicaResponse};
 use proto::metapb;
-use proto::rpc::{self, CallContext, Code, Status};
-use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse};
+use proto::rpc::{CallContext, Code, Status};
 
 use crate::coordinator::version_of;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// A node that misses the news of a changed record learns it from its next poll.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(2);
-/// The node goes on without its caller, for as long as the snapshot makes progress.
-const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 thread_local! {
     static DIFFERENCES_FOUND: Cell<u64> = const { Cell::new(0) };
@@ -65,6 +63,17 @@ impl CompareError {
     }
 }
 
+/// A method of [`ReplicaClient`].
+pub(super) trait Method:
+    AsyncFnOnce(&ReplicaClient<net::Channel>, CallContext, &ReplicaRequest) -> Result<ReplicaResponse, Status>
+{
+}
+
+impl<F> Method for F where
+    F: AsyncFnOnce(&ReplicaClient<net::Channel>, CallContext, &ReplicaRequest) -> Result<ReplicaResponse, Status>
+{
+}
+
 /// A client that compares and rebuilds replicas. It is bound to one core.
 pub struct Comparer {
     pub(super) pd: PdClient,
@@ -85,7 +94,7 @@ impl Comparer {
     /// pass. Only an exact second one can report a difference.
     pub async fn compare(&self, region: &metapb::Region, is_urgent: bool) -> Result<(), CompareError> {
         let hashes =
-            self.run_session(ReplicaRequest { region: region.clone(), is_urgent, ..Default::default() }).await?;
+            self.run_session(ReplicaRequest { region: Some(region.clone()), is_urgent, ..Default::default() }).await?;
         if Difference::among(region, hashes).is_some() {
             Box::pin(self.examine(region, is_urgent)).await?;
         }
@@ -113,14 +122,16 @@ impl Comparer {
             [old] => version_of(&old.compared_region()) == version_of(region) || !old.kept_stores().contains(store),
             _ => false,
         };
-        let mut request = ReplicaRequest { region: region.clone(), is_exact: true, is_urgent, ..Default::default() };
+        let mut request =
+            ReplicaRequest { region: Some(region.clone()), is_exact: true, is_urgent, ..Default::default() };
         let hashes = loop {
             let error = match Box::pin(self.run_session(request.clone())).await {
                 Ok(hashes) => break hashes,
                 Err(error) => error,
             };
-            let failed = error.store().filter(is_optional).filter(|_| request.region.peers.len() > 1).ok_or(error)?;
-            request.region.peers.retain(|peer| peer.store_id != failed);
+            let peers = &mut request.region.get_or_insert_default().peers;
+            let failed = error.store().filter(is_optional).filter(|_| peers.len() > 1).ok_or(error)?;
+            peers.retain(|peer| peer.store_id != failed);
         };
         let new = Difference::successors(&old, region, hashes);
         if let Some(difference) = new.first().filter(|_| old.is_empty() && !is_urgent) {
@@ -128,7 +139,7 @@ impl Comparer {
             tracing::error!(%difference, "replicas differ; see `basalt ctl health`");
         }
         Box::pin(self.record(region, &old, &new)).await?;
-        Ok(request.region.peers.iter().map(|peer| peer.store_id).collect())
+        Ok(request.region().peers.iter().map(|peer| peer.store_id).collect())
     }
 
     /// Replaces the records `old` with `new`, and tells the nodes of `region`.
@@ -145,7 +156,7 @@ impl Comparer {
             return Err(CompareError::Changed);
         }
         let request = ReplicaRequest::default();
-        let reload = |store| executor::timeout(RELOAD_TIMEOUT, self.call(store, Method::Reload, &request));
+        let reload = |store| executor::timeout(RELOAD_TIMEOUT, self.call(store, ReplicaClient::reload, &request));
         join_all(region.peers.iter().map(|peer| reload(peer.store_id))).await;
         Ok(())
     }
@@ -154,13 +165,13 @@ impl Comparer {
     async fn run_session(&self, mut request: ReplicaRequest) -> Result<Vec<ReplicaHash>, CompareError> {
         request.session = executor::with_rng(base::Prng::next_u64);
         let hashes = match self.pin(&mut request).await {
-            Ok(()) => try_join_all(request.region.peers.iter().map(|peer| self.hash(peer.store_id, &request))).await,
+            Ok(()) => try_join_all(request.region().peers.iter().map(|peer| self.hash(peer.store_id, &request))).await,
             Err(error) => Err(error),
         };
         // A session that is not closed expires.
         let is_connected = |peer: &&metapb::Peer| self.channels.borrow().contains_key(&peer.store_id);
-        let connected = request.region.peers.iter().filter(is_connected);
-        join_all(connected.map(|peer| self.call(peer.store_id, Method::Close, &request))).await;
+        let connected = request.region().peers.iter().filter(is_connected);
+        join_all(connected.map(|peer| self.call(peer.store_id, ReplicaClient::close, &request))).await;
         hashes
     }
 
@@ -171,22 +182,24 @@ impl Comparer {
         if request.index == 0 || opened.iter().any(|replica| replica.index != request.index) {
             base::rare::reached("comparison at a barrier");
             let leader = opened.iter().position(|replica| replica.is_leader).ok_or(CompareError::NoLeader)?;
-            request.index = self.call(request.region.peers[leader].store_id, Method::Barrier, request).await?.index;
+            request.index =
+                self.call(request.region().peers[leader].store_id, ReplicaClient::barrier, request).await?.index;
             opened = self.open(request).await?;
         }
-        opened.into_iter().for_each(|replica| request.removals.join(replica.removals));
+        let union = request.removals.get_or_insert_default();
+        opened.into_iter().filter_map(|replica| replica.removals).for_each(|removals| union.join(removals));
         Ok(())
     }
 
     /// Waits for all responses, so that no `Close` overtakes its `Open`.
     async fn open(&self, request: &ReplicaRequest) -> Result<Vec<ReplicaResponse>, CompareError> {
-        let calls = request.region.peers.iter().map(|peer| self.call(peer.store_id, Method::Open, request));
+        let calls = request.region().peers.iter().map(|peer| self.call(peer.store_id, ReplicaClient::open, request));
         join_all(calls).await.into_iter().collect()
     }
 
     async fn hash(&self, store: u64, request: &ReplicaRequest) -> Result<ReplicaHash, CompareError> {
         loop {
-            let ReplicaResponse { hash, keys, pause_ms, .. } = self.call(store, Method::Hash, request).await?;
+            let ReplicaResponse { hash, keys, pause_ms, .. } = self.call(store, ReplicaClient::hash, request).await?;
             executor::sleep(Duration::from_millis(pause_ms)).await;
             if let Some(hash) = hash {
                 return Ok(ReplicaHash { store, hash: format!("{hash:016x}"), keys });
@@ -196,16 +209,24 @@ impl Comparer {
 
     pub(super) async fn call(
         &self,
-        store_id: u64,
-        method: Method,
+        store: u64,
+        method: impl Method,
         request: &ReplicaRequest,
     ) -> Result<ReplicaResponse, CompareError> {
-        let channel = self.channel(store_id).await?;
+        self.call_within(CALL_TIMEOUT, store, method, request).await
+    }
+
+    pub(super) async fn call_within(
+        &self,
+        timeout: Duration,
+        store_id: u64,
+        method: impl Method,
+        request: &ReplicaRequest,
+    ) -> Result<ReplicaResponse, CompareError> {
+        let client = ReplicaClient::new(self.channel(store_id).await?);
         let request = ReplicaRequest { cluster_id: self.pd.cluster_id(), store_id, ..request.clone() };
-        let deadline = executor::now() + if method == Method::Rebuild { REBUILD_TIMEOUT } else { CALL_TIMEOUT };
-        let response =
-            rpc::Channel::unary(&channel, method.path(), CallContext::with_deadline(deadline), rpc::encode(&request));
-        let response = response.await.and_then(rpc::decode).map_err(|status| CompareError::of_call(store_id, status));
+        let response = method(&client, CallContext::with_deadline(executor::now() + timeout), &request).await;
+        let response = response.map_err(|status| CompareError::of_call(store_id, status));
         if let Err(CompareError::Unreachable(..) | CompareError::Unsupported(_)) = response {
             self.channels.borrow_mut().remove(&store_id);
         }

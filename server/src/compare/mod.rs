@@ -9,11 +9,10 @@ mod patrol;
 mod prefer;
 mod rebuild;
 mod review;
-mod service;
+pub(crate) mod service;
 pub(crate) mod verdicts;
 
 pub use comparer::{CompareError, Comparer, differences_found};
 pub(crate) use patrol::run;
 pub use prefer::PreferError;
 pub use rebuild::{RebuildError, Rebuilt};
-pub(crate) use service::ReplicaService;

@@ -9,8 +9,8 @@ use std::time::Duration;
 use base::keys::ends_before;
 use bytes::Bytes;
 use pd_client::{Difference, ReplicaHash};
+use proto::basalt::{ReplicaClient, ReplicaRequest};
 use proto::metapb;
-use shard::consistency::protocol::{Method, ReplicaRequest};
 
 use super::review::review;
 use super::{CompareError, Comparer};
@@ -21,6 +21,8 @@ const COMPARE_ATTEMPTS: u32 = 10;
 const ATTEMPTS_BEFORE_CHOICE: u32 = 2;
 const SNAPSHOT_ATTEMPTS: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The node goes on without its caller, for as long as the snapshot makes progress.
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Why a replica was not rebuilt.
 #[derive(Debug, thiserror::Error)]
@@ -216,17 +218,18 @@ impl Comparer {
             was_replaced = true;
             let sources =
                 region.peers.iter().filter(|peer| good.contains(&peer.store_id) && compared.contains(&peer.store_id));
-            let request =
-                ReplicaRequest { sources: sources.map(|peer| peer.id).collect(), region, ..Default::default() };
+            let sources = sources.map(|peer| peer.id).collect();
+            let request = ReplicaRequest { sources, region: Some(region), ..Default::default() };
             if compared.contains(&choice.store) {
                 snapshots += 1;
-                let sent = Box::pin(self.call(choice.store, Method::Rebuild, &request)).await;
+                let send = self.call_within(REBUILD_TIMEOUT, choice.store, ReplicaClient::rebuild, &request);
+                let sent = Box::pin(send).await;
                 failure = sent.err().map_or(RebuildError::StillDiffers, RebuildError::Snapshot);
                 continue;
             }
             failure = RebuildError::Deferred;
             if let Err(CompareError::Unreachable(..)) =
-                Box::pin(self.call(choice.store, Method::Reload, &request)).await
+                Box::pin(self.call(choice.store, ReplicaClient::reload, &request)).await
             {
                 break;
             }

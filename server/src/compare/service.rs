@@ -1,14 +1,14 @@
-//! Serves the requests of `shard::consistency::protocol` on the core of their region.
+//! Serves `basalt.Replica` on the core of each request's region.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
 use base::RegionId;
-use bytes::Bytes;
-use proto::rpc::{self, CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
-use shard::consistency::protocol::{Method, ReplicaRequest, ReplicaResponse, SERVICE};
+use proto::basalt::{Replica, ReplicaRequest, ReplicaResponse};
+use proto::kvrpcpb::KeyRange;
+use proto::rpc::{CallContext, Status};
 use shard::consistency::session;
-use shard::{CoreHost, TaskError, maintenance};
+use shard::{CoreHost, Shard, TaskError, maintenance};
 
 use crate::Node;
 use crate::node::destroyed::destroyed_in;
@@ -16,71 +16,94 @@ use crate::node::destroyed::destroyed_in;
 const STOPPING: &str = "the node is stopping";
 
 /// One core's handle to the service.
-pub(crate) struct ReplicaService {
+pub(crate) struct Endpoint {
     pub(crate) node: Arc<Node>,
     pub(crate) host: Rc<CoreHost>,
 }
 
-impl Service for ReplicaService {
-    fn name(&self) -> &'static str {
-        SERVICE
+/// A request on the core of its region.
+struct Call {
+    node: Arc<Node>,
+    host: Rc<CoreHost>,
+    request: ReplicaRequest,
+}
+
+impl Call {
+    fn region(&self) -> RegionId {
+        RegionId(self.request.region().id)
     }
 
-    fn shape(&self, method: &str) -> Option<Shape> {
-        Method::named(method).map(|_| Shape::Unary)
+    fn shard(&self) -> Result<Rc<Shard>, TaskError> {
+        Ok(self.host.local(self.region())?)
     }
 
-    fn unary(&self, name: &str, _: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        let Some(method) = Method::named(name) else { return refuse(Status::no_method(SERVICE, name)) };
-        let (node, host) = (self.node.clone(), self.host.clone());
-        Box::pin(async move {
-            let request: ReplicaRequest = rpc::decode(request)?;
-            if (request.cluster_id, request.store_id) != (host.node.cluster.0, host.node.store.0) {
-                return Err(Status::invalid_argument("the request is for another cluster or store"));
-            }
-            let core = host.route(RegionId(request.region.id));
-            let work = async move |host: Rc<CoreHost>| serve(&node, &host, method, &request).await;
-            let response = host.run_on(core, work).await.ok_or_else(|| Status::unavailable(STOPPING))?;
-            Ok(rpc::encode(&response.map_err(|error| Status::aborted(error.to_string()))?))
-        })
-    }
-
-    fn stream(
-        &self,
-        method: &str,
-        _: CallContext,
-        _: Box<dyn RawInbound>,
-        _: Rc<dyn RawOutbound>,
-    ) -> LocalFuture<Result<(), Status>> {
-        refuse(Status::no_method(SERVICE, method))
+    async fn destroyed(&self) -> Result<Vec<KeyRange>, TaskError> {
+        destroyed_in(&self.node, &self.host, self.request.region()).await.ok_or(TaskError::Refused(STOPPING))
     }
 }
 
-async fn serve(
-    node: &Arc<Node>,
-    host: &CoreHost,
-    method: Method,
-    request: &ReplicaRequest,
-) -> Result<ReplicaResponse, TaskError> {
-    let region = RegionId(request.region.id);
-    let shard = host.local(region);
-    let destroyed = async || destroyed_in(node, host, &request.region).await.ok_or(TaskError::Refused(STOPPING));
-    let mut response = ReplicaResponse::default();
-    match method {
-        Method::Open => {
-            response = session::open(&shard?, request).await?;
-            response.removals.destroyed = destroyed().await?;
+impl Endpoint {
+    async fn serve(
+        &self,
+        request: ReplicaRequest,
+        work: impl AsyncFnOnce(Call) -> Result<ReplicaResponse, TaskError> + Send + 'static,
+    ) -> Result<ReplicaResponse, Status> {
+        if (request.cluster_id, request.store_id) != (self.host.node.cluster.0, self.host.node.store.0) {
+            return Err(Status::invalid_argument("the request is for another cluster or store"));
         }
-        Method::Barrier => response = session::barrier(&*shard?, request).await?,
-        Method::Hash => {
-            response = session::hash(&*shard?, request, &node.compare_io).await?;
-            if response.hash.is_some() && !request.removals.covers(&destroyed().await?) {
+        let (node, core) = (self.node.clone(), self.host.route(RegionId(request.region().id)));
+        let work = async move |host: Rc<CoreHost>| Box::pin(work(Call { node, host, request })).await;
+        let response = self.host.run_on(core, work).await.ok_or_else(|| Status::unavailable(STOPPING))?;
+        response.map_err(|error| Status::aborted(error.to_string()))
+    }
+}
+
+impl Replica for Endpoint {
+    async fn open(&self, _: CallContext, request: ReplicaRequest) -> Result<ReplicaResponse, Status> {
+        let open = async |call: Call| {
+            let mut response = session::open(&call.shard()?, &call.request).await?;
+            response.removals.get_or_insert_default().destroyed = call.destroyed().await?;
+            Ok(response)
+        };
+        self.serve(request, open).await
+    }
+
+    async fn barrier(&self, _: CallContext, request: ReplicaRequest) -> Result<ReplicaResponse, Status> {
+        self.serve(request, async |call: Call| session::barrier(&*call.shard()?, &call.request).await).await
+    }
+
+    async fn hash(&self, _: CallContext, request: ReplicaRequest) -> Result<ReplicaResponse, Status> {
+        let hash = async |call: Call| {
+            let response = session::hash(&*call.shard()?, &call.request, &call.node.compare_io).await?;
+            if response.hash.is_some() && !session::excludes(&call.request, &call.destroyed().await?) {
                 return Err(TaskError::Refused("a range was destroyed during the comparison"));
             }
-        }
-        Method::Reload => super::verdicts::reload(node).await.ok_or(TaskError::Refused("PD is unavailable"))?,
-        Method::Close => session::close(&*shard?, region, request.session),
-        Method::Rebuild => maintenance::rebuild(&*shard?, request).await?,
+            Ok(response)
+        };
+        self.serve(request, hash).await
     }
-    Ok(response)
+
+    async fn close(&self, _: CallContext, request: ReplicaRequest) -> Result<ReplicaResponse, Status> {
+        let close = async |call: Call| {
+            session::close(&*call.shard()?, call.region(), call.request.session);
+            Ok(ReplicaResponse::default())
+        };
+        self.serve(request, close).await
+    }
+
+    async fn rebuild(&self, _: CallContext, request: ReplicaRequest) -> Result<ReplicaResponse, Status> {
+        let rebuild = async |call: Call| {
+            maintenance::rebuild(&*call.shard()?, &call.request).await?;
+            Ok(ReplicaResponse::default())
+        };
+        self.serve(request, rebuild).await
+    }
+
+    async fn reload(&self, _: CallContext, request: ReplicaRequest) -> Result<ReplicaResponse, Status> {
+        let reload = async |call: Call| {
+            super::verdicts::reload(&call.node).await.ok_or(TaskError::Refused("PD is unavailable"))?;
+            Ok(ReplicaResponse::default())
+        };
+        self.serve(request, reload).await
+    }
 }

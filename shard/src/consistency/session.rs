@@ -12,15 +12,16 @@ use std::time::Duration;
 
 use base::{RegionId, TokenBucket};
 use executor::Class;
+use proto::basalt::{Removals, ReplicaRequest, ReplicaResponse};
+use proto::kvrpcpb::KeyRange;
 
 use crate::consistency::check::propose_compute_hash;
-use crate::consistency::protocol::{Removals, ReplicaRequest, ReplicaResponse};
 use crate::peer::comparison::CompareSession;
 use crate::peer::data_hash::{DataHasher, Exclusions};
 use crate::peer::{PeerState, Phase};
 use crate::shared::DiskUsage;
 use crate::state::Shard;
-use crate::types::{TaskError, add};
+use crate::types::{KeyRanges, TaskError, add};
 
 /// A session ends when it is unused for this long, because its caller may have died.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,8 +41,8 @@ pub(crate) fn with_peer<T>(
     request: &ReplicaRequest,
     work: impl FnOnce(&mut PeerState) -> Result<T, TaskError>,
 ) -> Result<T, TaskError> {
-    match shard.peers.borrow_mut().get_mut(&RegionId(request.region.id)) {
-        Some(peer) if peer.meta.region.region_epoch != request.region.region_epoch => {
+    match shard.peers.borrow_mut().get_mut(&RegionId(request.region().id)) {
+        Some(peer) if peer.meta.region.region_epoch != request.region().region_epoch => {
             Err(TaskError::Refused("the replica has another region epoch"))
         }
         Some(peer) if peer.phase == Phase::Serving && !shard.run_state.is_closing() => work(peer),
@@ -81,13 +82,13 @@ pub async fn open(shard: &Rc<Shard>, request: &ReplicaRequest) -> Result<Replica
         shard.ctx.engine.gc_context().safe_points().ok_or(TaskError::Refused("the GC safe point is not known yet"))?;
     // The data may have come from a store that knew a higher safe point.
     let horizon =
-        shard.ctx.engine.gc_context().horizons().max_in_range(&request.region.start_key, &request.region.end_key);
+        shard.ctx.engine.gc_context().horizons().max_in_range(&request.region().start_key, &request.region().end_key);
     let safe_point = safe_points.highest().max(horizon.read_ts).max(horizon.write_ts);
     let expiry = executor::unix_time().seconds() + EXPIRY_MARGIN;
     Ok(ReplicaResponse {
         index: pinned_index()?,
-        is_leader: shard.is_leader(RegionId(request.region.id)),
-        removals: Removals { safe_point, expiry, destroyed: Vec::new() },
+        is_leader: shard.is_leader(RegionId(request.region().id)),
+        removals: Some(Removals { safe_point, expiry, destroyed: Vec::new() }),
         ..Default::default()
     })
 }
@@ -150,7 +151,7 @@ pub fn close(shard: &Shard, region: RegionId, id: u64) {
 /// Serves `Barrier`.
 pub async fn barrier(shard: &Shard, request: &ReplicaRequest) -> Result<ReplicaResponse, TaskError> {
     with_session(shard, request, |_| ())?;
-    let index = propose_compute_hash(shard, RegionId(request.region.id), &[0, 0, request.session]).await;
+    let index = propose_compute_hash(shard, RegionId(request.region().id), &[0, 0, request.session]).await;
     Ok(ReplicaResponse { index: index?, ..Default::default() })
 }
 
@@ -160,10 +161,10 @@ pub async fn hash(
     request: &ReplicaRequest,
     bandwidth: &TokenBucket,
 ) -> Result<ReplicaResponse, TaskError> {
-    let Removals { safe_point, expiry, .. } = request.removals;
+    let (safe_point, expiry) = request.removals.as_ref().map_or((0, 0), |all| (all.safe_point, all.expiry));
     let hasher = with_session(shard, request, |session| {
-        let excluded = || Exclusions { safe_point, expiry, orphans: true, ranges: request.removals.destroyed_keys() };
-        let new = |snapshot| DataHasher::new(&shard.ctx, snapshot, &request.region, excluded());
+        let excluded = || Exclusions { safe_point, expiry, orphans: true, ranges: destroyed_keys(request) };
+        let new = |snapshot| DataHasher::new(&shard.ctx, snapshot, request.region(), excluded());
         session.snapshot.take().map(new).or(session.hasher.take()).filter(|_| session.index == request.index)
     });
     let mut hasher = hasher?.ok_or(TaskError::Refused("the replica has no data at that index"))?;
@@ -189,4 +190,15 @@ pub async fn hash(
         session.hasher = hash.is_none().then_some(hasher);
     })?;
     Ok(ReplicaResponse { hash, keys, pause_ms, ..Default::default() })
+}
+
+/// Returns whether the hash of `request` excludes all of `ranges` as destroyed.
+pub fn excludes(request: &ReplicaRequest, ranges: &[KeyRange]) -> bool {
+    let destroyed = destroyed_keys(request);
+    ranges.iter().all(|range| destroyed.covers(&range.start_key, &range.end_key))
+}
+
+fn destroyed_keys(request: &ReplicaRequest) -> KeyRanges {
+    let ranges = request.removals.iter().flat_map(|removals| &removals.destroyed);
+    ranges.map(|range| (range.start_key.clone(), range.end_key.clone())).collect()
 }

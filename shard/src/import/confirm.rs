@@ -1,18 +1,18 @@
 //! The calls from a leader to the stores of its other peers, about their staged files.
 //!
-//! They form a gRPC service of Basalt's own. A release without imports responds with UNIMPLEMENTED.
+//! They form the service `basalt.ImportPeer`. A release without imports responds with UNIMPLEMENTED.
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{RegionId, StoreId};
-use bytes::Bytes;
 use engine::Engine;
 use executor::Class;
 use mvcc::raw::RawMode;
+use proto::basalt::{ImportPeerClient, StagedFiles};
 use proto::import_sstpb::SstMeta;
-use proto::rpc::{self, CallContext, Channel as _, Status};
+use proto::rpc::{CallContext, Channel, Status};
 
 use crate::import::on_shard;
 use crate::router::core::CoreHost;
@@ -21,43 +21,21 @@ use crate::staging::{StagedFile, Staging, align_expiry};
 use crate::state::Shard;
 use crate::types::{ApiMode, InjectedBug, RegionError, TaskError};
 
-/// The name of the service. All its methods take [`StagedFiles`]. The two in this module have an empty response.
-pub const PEER_SERVICE: &str = "basalt.ImportPeer";
-/// Verifies the files and keeps them for a Raft entry. Fails with NOT_FOUND if one is missing or corrupt.
-pub const CONFIRM_METHOD: &str = "Confirm";
-/// Deletes the files, unless a Raft entry may name them.
-pub const DISCARD_METHOD: &str = "Discard";
-
 /// The time for a store to read a region's worth of files from a slow disk.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The request of all methods of [`PEER_SERVICE`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct StagedFiles {
-    /// The files, as the leader has staged them.
-    #[prost(message, repeated, tag = "1")]
-    pub ssts: Vec<SstMeta>,
-    /// The leader's applied index. The entry follows it.
-    #[prost(uint64, tag = "2")]
-    pub after: u64,
-    /// For each file, the Unix time in seconds from which the leader counts its TTLs; 0 or absent if it has none.
-    #[prost(uint64, repeated, tag = "3")]
-    pub ttl_starts: Vec<u64>,
+/// Returns the region of an import.
+pub(super) fn region_of(files: &StagedFiles) -> RegionId {
+    RegionId(files.ssts.first().map_or(0, |sst| sst.region_id))
 }
 
-impl StagedFiles {
-    pub(super) fn region(&self) -> RegionId {
-        RegionId(self.ssts.first().map_or(0, |sst| sst.region_id))
-    }
-}
-
-/// Serves [`CONFIRM_METHOD`].
+/// Serves `Confirm`.
 ///
 /// # Errors
 /// NOT_FOUND with the reason.
 pub async fn confirm(host: &CoreHost, files: &StagedFiles) -> Result<(), Status> {
     let find = async |shard: Rc<Shard>| Ok((shard.ctx.engine.clone(), shard.ctx.config.import));
-    let found = on_shard(host, files.region(), RegionError::Closing, find).await;
+    let found = on_shard(host, region_of(files), RegionError::Closing, find).await;
     let (engine, config) = found.map_err(|error| Status::not_found(error.to_string()))?;
     let staging = &host.node.resources.staging;
     let mode = if host.node.api == ApiMode::V2 { RawMode::V2 } else { RawMode::V1Ttl };
@@ -91,7 +69,7 @@ pub(super) async fn verify(
 /// Has `store` confirm `files`.
 pub(super) async fn confirm_at(shard: &Shard, store: StoreId, files: &StagedFiles) -> Result<(), Status> {
     if store != shard.ctx.store && !shard.ctx.config.is_injected(InjectedBug::ImportUnconfirmed) {
-        return call(shard, store, "/basalt.ImportPeer/Confirm", files).await.map(drop);
+        return call(shard, store, ImportPeerClient::confirm, files).await.map(drop);
     }
     let verified = verify(&shard.ctx.resources.staging, &shard.ctx.engine, &files.ssts, Some(files.after)).await;
     verified.map(drop).map_err(|error| Status::not_found(error.to_string()))
@@ -104,19 +82,20 @@ pub(super) fn discard_at(shard: &Rc<Shard>, store: StoreId, ssts: &[SstMeta]) {
     }
     let (shard, files) = (shard.clone(), StagedFiles { ssts: ssts.to_vec(), ..Default::default() });
     executor::spawn_local(Class::Background, async move {
-        if let Err(status) = call(&shard, store, "/basalt.ImportPeer/Discard", &files).await {
+        if let Err(status) = call(&shard, store, ImportPeerClient::discard, &files).await {
             tracing::debug!(%store, %status, "failed to discard the files of an import");
         }
     });
 }
 
-pub(super) async fn call(
+/// Calls `method` of the service on `store`.
+pub(super) async fn call<T>(
     shard: &Shard,
     store: StoreId,
-    path: &'static str,
+    method: impl AsyncFnOnce(&ImportPeerClient<Rc<dyn Channel>>, CallContext, &StagedFiles) -> Result<T, Status>,
     files: &StagedFiles,
-) -> Result<Bytes, Status> {
+) -> Result<T, Status> {
     let channel = shard.ctx.transport.channel(store).await;
-    let channel = channel.ok_or_else(|| Status::unavailable("its address is unknown"))?;
-    channel.unary(path, CallContext::with_deadline(executor::now() + CALL_TIMEOUT), rpc::encode(files)).await
+    let client = ImportPeerClient::new(channel.ok_or_else(|| Status::unavailable("its address is unknown"))?);
+    method(&client, CallContext::with_deadline(executor::now() + CALL_TIMEOUT), files).await
 }

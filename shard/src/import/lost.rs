@@ -17,32 +17,19 @@ use std::time::Duration;
 use base::{PeerId, RegionId, StoreId};
 use executor::Class;
 use futures_util::future::join_all;
+use proto::basalt::{ImportPeerClient, ImportProgress, StagedFiles};
 use proto::metapb::{self, PeerRole};
-use proto::rpc::{self, Status};
+use proto::rpc::Status;
 
-use crate::import::confirm::{StagedFiles, call};
+use crate::import::confirm::{call, region_of};
 use crate::import::on_shard;
 use crate::peer::{PausedImport, PeerState, Phase};
 use crate::router::core::CoreHost;
 use crate::state::{ImportId, PeerInput, Shard};
 use crate::types::{InjectedBug, RegionError, busy};
 
-/// Makes the local peer give up the import that follows the index `after`, if it cannot apply it.
-pub const GIVE_UP_METHOD: &str = "GiveUp";
-
 /// Time between two attempts of a stranded peer.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The response of [`GIVE_UP_METHOD`]. If neither field is set, the peer may still apply the import.
-#[derive(Clone, Copy, PartialEq, prost::Message)]
-pub struct ImportProgress {
-    /// The peer will never ingest the files.
-    #[prost(bool, tag = "1")]
-    has_given_up: bool,
-    /// The peer's state includes the entry.
-    #[prost(bool, tag = "2")]
-    has_applied: bool,
-}
 
 /// Makes one attempt to get a stranded peer past `paused`.
 pub(super) fn attempt_recovery(shard: &Rc<Shard>, import: ImportId, peer: &PeerState, paused: &mut PausedImport) {
@@ -100,8 +87,7 @@ pub(super) fn may_skip(shard: &Shard, peer: &PeerState, paused: &PausedImport) -
 /// only learners have applied the import.
 async fn ask_peers(shard: &Shard, region: RegionId, others: &[metapb::Peer], files: &StagedFiles) -> bool {
     let ask = async |other: &metapb::Peer| {
-        let response = call(shard, StoreId(other.store_id), "/basalt.ImportPeer/GiveUp", files).await;
-        let progress = response.and_then(rpc::decode::<ImportProgress>);
+        let progress = call(shard, StoreId(other.store_id), ImportPeerClient::give_up, files).await;
         let progress = progress.inspect_err(|status| {
             tracing::warn!(%region, store = other.store_id, %status, "failed to ask a peer about a lost import");
         });
@@ -122,12 +108,12 @@ async fn ask_peers(shard: &Shard, region: RegionId, others: &[metapb::Peer], fil
     false
 }
 
-/// Serves [`GIVE_UP_METHOD`].
+/// Serves `GiveUp`.
 ///
 /// # Errors
 /// UNAVAILABLE if the node has no such peer, or cannot record the decision.
 pub async fn give_up(host: &CoreHost, files: StagedFiles) -> Result<ImportProgress, Status> {
-    let region = files.region();
+    let region = region_of(&files);
     let work = async move |shard: Rc<Shard>| give_up_on(&shard, region, &files, false).await;
     on_shard(host, region, RegionError::Closing, work).await.map_err(|error| Status::unavailable(error.to_string()))
 }

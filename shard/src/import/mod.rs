@@ -27,8 +27,8 @@ use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
 pub use collect::collect_if_due;
-pub use confirm::{CONFIRM_METHOD, DISCARD_METHOD, PEER_SERVICE, StagedFiles, confirm};
-pub use lost::{GIVE_UP_METHOD, ImportProgress, give_up};
+pub use confirm::confirm;
+pub use lost::give_up;
 pub use propose::{ImportError, ingest, write_versions};
 pub use shared_part::SharedPart;
 pub use unlogged::{OpenGap, checkpoint_log, unlogged};

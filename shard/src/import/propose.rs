@@ -8,6 +8,7 @@ use base::{RegionId, StoreId};
 use bytes::Bytes;
 use executor::Class;
 use mvcc::{Cf, Modify};
+use proto::basalt::StagedFiles;
 use proto::import_sstpb::SstMeta;
 use proto::kvrpcpb::Context;
 use raftstore::command::{Ingest, encode_ingest};
@@ -15,7 +16,7 @@ use raftstore::epoch::epoch_of;
 
 use crate::apply::check_import;
 use crate::context::ShardEvent;
-use crate::import::confirm::{StagedFiles, discard_at};
+use crate::import::confirm::discard_at;
 use crate::import::quorum::confirm_at_quorum;
 use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard, unlogged};
 use crate::peer::{ImportProposal, Proposal, epoch_not_match, header};

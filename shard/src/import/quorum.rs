@@ -9,11 +9,12 @@ use std::time::Duration;
 use base::{PeerId, StoreId};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use proto::basalt::StagedFiles;
 use proto::metapb;
 use proto::rpc::{Code, Status};
 
 use crate::import::ImportError;
-use crate::import::confirm::{StagedFiles, confirm_at};
+use crate::import::confirm::{confirm_at, region_of};
 use crate::peer::{Health, PeerState, is_quorum};
 use crate::state::Shard;
 use crate::types::busy;
@@ -26,7 +27,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Returns once the leader may propose the ingestion of `files`.
 pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Result<(), ImportError> {
     let (region, required, donors) = {
-        let leader = shard.peers.find(files.region())?;
+        let leader = shard.peers.find(region_of(files))?;
         (leader.meta.region.clone(), required_peers(shard, &leader), possible_donors(&leader))
     };
     let suffice = |counts: &dyn Fn(u64) -> bool| {

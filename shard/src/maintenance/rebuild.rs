@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use base::{Instant, RegionId};
+use proto::basalt::ReplicaRequest;
 use proto::metapb::{Peer, PeerRole};
 
-use crate::consistency::protocol::ReplicaRequest;
 use crate::consistency::session::with_peer;
 use crate::peer::{PeerState, Phase};
 use crate::state::{PeerInput, Shard, keep_awake};
@@ -27,7 +27,7 @@ const ABSENCE_MAX: Duration = Duration::from_secs(30);
 /// Serves `Rebuild`, and must run to its end. Returns when a new state of the peer serves. A migration has the same
 /// effect as the snapshot, so the caller must compare the replicas again.
 pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), TaskError> {
-    let region = RegionId(request.region.id);
+    let region = RegionId(request.region().id);
     let deadline = with_peer(shard, request, |peer| {
         let is_other_peer =
             |id: &u64| *id != peer.meta.peer.id && peer.meta.region.peers.iter().any(|other| other.id == *id);
@@ -53,7 +53,7 @@ pub async fn rebuild(shard: &Shard, request: &ReplicaRequest) -> Result<(), Task
 }
 
 async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: Instant) -> Result<(), TaskError> {
-    let (region, mut was_waiting) = (RegionId(request.region.id), false);
+    let (region, mut was_waiting) = (RegionId(request.region().id), false);
     let mut seen_at = executor::now();
     while !shard.run_state.is_closing() {
         let state = |peer: &PeerState| (peer.phase, peer.consistency.is_rebuilding, peer.repair.waits_until);

@@ -2,15 +2,15 @@
 //!
 //! With `Apply`, `br` names parts that the leader reads from the storage. `basalt restore` sends rows with `WriteRows`.
 
-use std::rc::Rc;
-
-use backup_log::{Entries, Keys, PART_BYTES_MAX, WriteRowsRequest, stored_pairs, unpack};
+use backup_log::{Entries, Keys, PART_BYTES_MAX, stored_pairs, unpack};
 use bytes::Bytes;
 use executor::Class;
 use external_storage::{MasterKey, Storage, sha256};
 use mvcc::txn::{WriteRecord, key};
 use mvcc::{Cf, Modify, ReadError};
 use proto::backup::DataFileInfo;
+use proto::basalt::WriteRowsRequest;
+use proto::cdcpb::event::Row;
 use proto::import_sstpb::{self as pb, KvMeta, RewriteRule};
 use proto::kvrpcpb::Context;
 use proto::rpc::{self, Status};
@@ -22,8 +22,6 @@ use super::Importer;
 use super::download::RUNNING_PER_CORE;
 use crate::types::errors::region_error;
 
-/// The method of `basalt.Restore`.
-pub(super) const WRITE_ROWS: &str = "WriteRows";
 /// The bytes of a part that are read for one write.
 const STEP_BYTES: usize = 1 << 20;
 /// A smaller part is not worth keeping for other regions.
@@ -194,10 +192,11 @@ impl Part {
     }
 }
 
-pub(super) async fn write_rows(importer: Rc<Importer>, request: Bytes) -> Result<Bytes, Status> {
+pub(super) async fn write_rows(importer: &Importer, request: WriteRowsRequest) -> Result<pb::IngestResponse, Status> {
     let api = importer.host.node.api;
     let convert = move || {
-        let WriteRowsRequest { context, rows } = rpc::decode(request)?;
+        let WriteRowsRequest { context, rows } = request;
+        let rows = rows.into_iter().map(rpc::decode).collect::<Result<Vec<Row>, _>>()?;
         if api == ApiMode::V1Ttl
             || rows.is_empty()
             || rows.iter().any(|row| !(1..=row.commit_ts).contains(&row.start_ts))
@@ -215,5 +214,5 @@ pub(super) async fn write_rows(importer: Rc<Importer>, request: Bytes) -> Result
     let (context, changes) = executor::blocking(Class::Background, convert).await?;
     importer.check_cluster(&context)?;
     let error = Box::pin(write_versions(&importer.host, context, changes)).await.err().map(retryable);
-    Ok(rpc::encode(&pb::IngestResponse { error }))
+    Ok(pb::IngestResponse { error })
 }

@@ -2,17 +2,15 @@
 //!
 //! A checksum cannot tell a key that has expired from one that was lost. The region's leader therefore reads the file
 //! again, and looks up each key that has not expired by its own clock.
-//!
-//! The request is the `DownloadRequest` that staged the file, with the leader's context. The response is a
-//! `RawScanResponse` with a region error, with the first key that is missing or has another value, or with nothing.
 
 use std::rc::Rc;
 
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawValue};
-use proto::import_sstpb::{DownloadRequest, SstMeta};
+use proto::basalt::{Restore, WriteRowsRequest};
+use proto::import_sstpb::{DownloadRequest, IngestResponse, SstMeta};
 use proto::kvrpcpb::{Context, KvPair, RawBatchGetRequest, RawBatchGetResponse, RawScanResponse};
-use proto::rpc::{self, CallContext, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status, refuse};
+use proto::rpc::{self, CallContext, Status};
 use proto::shallow::tag;
 use shard::ShardConfig;
 use shard::staging::StagingError;
@@ -22,9 +20,6 @@ use crate::import::download::{Entries, with_file};
 use crate::import::stage::{Stager, invalid};
 use crate::import::{Importer, apply};
 
-const SERVICE: &str = "basalt.Restore";
-const METHOD: &str = "CheckRaw";
-
 /// The bytes of the file that are in memory at a time.
 const STEP_BYTES: usize = 256 << 10;
 /// The keys of one lookup, during which the region's core serves no other request.
@@ -33,52 +28,29 @@ const LOOKUP_KEYS: usize = 128;
 /// A user key and its value.
 type Pair = (Bytes, RawValue);
 
-/// Adds the service of one core to `router`.
-pub fn add_check_service(router: net::Router, service: &Rc<TikvService>, config: &ShardConfig) -> net::Router {
-    let importer = Importer::new(&service.host, config);
-    router.add(Rc::new(Checker { importer, service: service.clone() }))
-}
-
-#[derive(Clone)]
-struct Checker {
+/// One core's instance of `basalt.Restore`.
+pub(super) struct Checker {
     importer: Rc<Importer>,
     service: Rc<TikvService>,
 }
 
-impl Service for Checker {
-    fn name(&self) -> &'static str {
-        SERVICE
+impl Restore for Checker {
+    async fn check_raw(&self, _: CallContext, request: DownloadRequest) -> Result<RawScanResponse, Status> {
+        let context = request.context.clone().unwrap_or_default();
+        let check = async |stager, _: &SstMeta, entries| self.check_file(&context, stager, entries).await;
+        Box::pin(with_file(&self.importer, &request, check)).await
     }
 
-    fn shape(&self, method: &str) -> Option<Shape> {
-        [METHOD, apply::WRITE_ROWS].contains(&method).then_some(Shape::Unary)
-    }
-
-    fn unary(&self, method: &str, _: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
-        if method == apply::WRITE_ROWS {
-            return Box::pin(apply::write_rows(self.importer.clone(), request));
-        }
-        let checker = self.clone();
-        Box::pin(async move {
-            let request: DownloadRequest = rpc::decode(request)?;
-            let context = request.context.clone().unwrap_or_default();
-            let check = async |stager, _: &SstMeta, entries| checker.check_file(&context, stager, entries).await;
-            Ok(rpc::encode(&Box::pin(with_file(&checker.importer, &request, check)).await?))
-        })
-    }
-
-    fn stream(
-        &self,
-        method: &str,
-        _: CallContext,
-        _: Box<dyn RawInbound>,
-        _: Rc<dyn RawOutbound>,
-    ) -> LocalFuture<Result<(), Status>> {
-        refuse(Status::no_method(SERVICE, method))
+    async fn write_rows(&self, _: CallContext, request: WriteRowsRequest) -> Result<IngestResponse, Status> {
+        apply::write_rows(&self.importer, request).await
     }
 }
 
 impl Checker {
+    pub(super) fn new(service: &Rc<TikvService>, config: &ShardConfig) -> Checker {
+        Checker { importer: Importer::new(&service.host, config), service: service.clone() }
+    }
+
     async fn check_file(
         &self,
         context: &Context,

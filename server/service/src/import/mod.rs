@@ -20,6 +20,7 @@ mod write;
 use std::rc::Rc;
 use std::time::Duration;
 
+use proto::basalt::{ImportPeerService, RestoreService};
 use proto::errorpb;
 use proto::import_sstpb::{self as pb, ImportSst, ImportSstService};
 use proto::kvrpcpb::Context;
@@ -28,10 +29,9 @@ use shard::import::ImportError;
 use shard::staging::ImportConfig;
 use shard::{CoreHost, RegionError, ShardConfig, check_store};
 
-use crate::state::WRONG_CLUSTER;
 use crate::state::pd_clock::{PdClock, StoredTsError};
+use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::errors::region_error;
-pub use check::add_check_service;
 
 /// The longest suspension of imports, as in TiKV.
 const SUSPEND_MAX: Duration = Duration::from_secs(6 * 3600);
@@ -42,10 +42,12 @@ const FILES_MAX: usize = 4096;
 /// The `output_level` of a compaction to the bottommost level.
 const BOTTOMMOST_LEVEL: i32 = -1;
 
-/// Adds the import services of the core of `host` to `router`.
-pub fn add_services(router: net::Router, host: &Rc<CoreHost>, config: &ShardConfig) -> net::Router {
-    let importer = Importer::new(host, config);
-    router.add(Rc::new(ImportSstService::new(importer))).add(Rc::new(peer::PeerService(host.clone())))
+/// Adds the import services of the core of `service` to `router`.
+pub fn add_services(router: net::Router, service: &Rc<TikvService>, config: &ShardConfig) -> net::Router {
+    let importer = Importer::new(&service.host, config);
+    let peer = ImportPeerService::new(Rc::new(peer::Endpoint(service.host.clone())));
+    let restore = RestoreService::new(Rc::new(check::Checker::new(service, config)));
+    router.add(Rc::new(ImportSstService::new(importer))).add(Rc::new(peer)).add(Rc::new(restore))
 }
 
 /// One core's instance of the service.

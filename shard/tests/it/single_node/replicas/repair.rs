@@ -1,9 +1,9 @@
 //! A peer that waits for a snapshot while its region splits.
 
 use executor::{Class, sleep};
+use proto::basalt::ReplicaRequest;
 use proto::metapb::PeerRole::Voter;
 use proto::metapb::{Region, RegionEpoch};
-use shard::consistency::protocol::ReplicaRequest;
 use shard::{ApplyingRecord, PeerRecord, RegionError};
 
 use super::harness::{LATENCY, Machine, REGION, region};
@@ -13,7 +13,8 @@ fn a_repair_does_not_erase_the_range_that_was_split_off_unless_the_leader_insist
     Machine::new(1).run(async |stores| {
         let (whole, shard) = (region(REGION, &[Voter; 3]), stores.shard(1));
         stores.create_peer(1, &whole).await;
-        let request = ReplicaRequest { region: whole.clone(), sources: vec![whole.peers[1].id], ..Default::default() };
+        let request =
+            ReplicaRequest { region: Some(whole.clone()), sources: vec![whole.peers[1].id], ..Default::default() };
         executor::spawn_local(Class::Background, async move { shard::maintenance::rebuild(&shard, &request).await });
         sleep(LATENCY).await;
 

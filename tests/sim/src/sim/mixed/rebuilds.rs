@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use base::Prng;
 use futures_util::future::join_all;
-use proto::rpc::{self, Channel as _, Status};
-use shard::consistency::protocol::{Method, ReplicaRequest};
+use proto::basalt::{ReplicaClient, ReplicaRequest};
+use proto::rpc::Status;
 
 use crate::client::{Client, call_context};
 use crate::sim::Feature;
@@ -45,12 +45,18 @@ pub(in crate::sim) async fn rebuild_some(prng: &mut Prng) -> Result<(), Status> 
     prng.shuffle(&mut stores);
     let [store_id, from, ..] = stores[..] else { return Ok(()) };
     let channel = net::Channel::new(client.pd.store_address(store_id).await?, net::ChannelConfig::default());
+    let replicas = ReplicaClient::new(channel);
     let regions = client.pd.regions().await?.into_iter().filter(|region| region.peers.len() > 2);
     join_all(regions.map(async |region| {
         let sources = region.peers.iter().filter(|peer| peer.store_id == from).map(|peer| peer.id).collect();
-        let request =
-            ReplicaRequest { cluster_id: client.pd.cluster_id(), store_id, region, sources, ..Default::default() };
-        if channel.unary(Method::Rebuild.path(), call_context(TIMEOUT), rpc::encode(&request)).await.is_ok() {
+        let request = ReplicaRequest {
+            cluster_id: client.pd.cluster_id(),
+            store_id,
+            region: Some(region),
+            sources,
+            ..Default::default()
+        };
+        if replicas.rebuild(call_context(TIMEOUT), &request).await.is_ok() {
             base::rare::reached("replica rebuilt");
         }
     }))
