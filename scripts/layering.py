@@ -109,7 +109,8 @@ MODULE_ORDER = {
     "shard": "staging types beacon shared context peer apply state locks raft router read lifecycle gc snapshot "
     "import admin migration consistency maintenance unsafe_recovery status driver",
     "pd": "byte_size clock metrics signal slices storage config error health leader grpc console http member server",
-    "service": "types state request raw txn split raft deadlock dispatch backup_file backup import cdc log_backup",
+    "service": "config shared types state request raw txn split raft deadlock dispatch backup_file backup import cdc "
+    "log_backup",
     "server": "config error ident state_file node inventory encryption reserve_files coordinator disk_monitor pd gc "
     "compare unsafe_recovery log_backup drain upgrade log_repair survey status control lock_search lock_resolver "
     "dispatch shutdown readiness startup core_main",

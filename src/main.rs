@@ -54,7 +54,8 @@ fn run(cli: Cli) -> Result<()> {
         Command::Restore(args) => basalt::backup::run_restore(*args),
         Command::Cert(args) => basalt::cert::run(args),
         Command::Perf(args) => {
-            let shard::ShardConfig { flush_at_bytes, backup, .. } = Default::default();
+            let (flush_at_bytes, backup) =
+                (shard::ShardConfig::default().flush_at_bytes, server::BackupConfig::default());
             let early_flush_bytes = |bytes| shard::ShardConfig::default().early_flush_bytes(bytes);
             let shard =
                 perf::ShardDefaults { flush_at_bytes, early_flush_bytes, backup_piece_bytes: backup.piece_bytes };

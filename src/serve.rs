@@ -63,6 +63,7 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
         api: config.api(),
         labels: config.labels.clone().into_iter().chain(fault_label).collect(),
         shard: sizing.shard.clone(),
+        service: sizing.service,
         snapshots: config.snapshots(),
         log: sizing.log.clone(),
         server: net::ServerConfig { tls: config.server_tls()?, ..sizing.server.clone() },

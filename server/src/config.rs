@@ -8,6 +8,7 @@ use std::time::Duration;
 use base::ShardId;
 use pd_client::PdOptions;
 use raftlog::LogConfig;
+use service::ServiceConfig;
 use shard::{ApiMode, ShardConfig, SnapshotConfig};
 
 /// The TiKV version reported to PD and clients. BR 8.5 refuses stores older than 8.2.
@@ -46,6 +47,7 @@ pub struct NodeConfig {
     /// `metapb.Store.labels`.
     pub labels: Vec<(String, String)>,
     pub shard: ShardConfig,
+    pub service: ServiceConfig,
     pub snapshots: SnapshotConfig,
     pub log: LogConfig,
     /// Settings of the gRPC server and the status port. Outgoing connections use the same certificates.

@@ -40,7 +40,8 @@ pub(crate) fn start(
     coordinator: Option<&Rc<Coordinator>>,
     mailbox: MailboxReceiver<CoreMessage>,
 ) -> Dispatcher {
-    let service = TikvService::new(host.clone(), &node.config.shard);
+    let service =
+        TikvService::new(host.clone(), node.config.service, node.services.clone(), node.config.shard.key_bytes_max);
     service.set_lock_resolver(crate::lock_resolver::Resolver::new(node, host));
     let max_ts_sync = executor::spawn_local(Class::Foreground, service.clone().keep_max_ts_synced());
     let health = net::Health::new();
@@ -50,7 +51,7 @@ pub(crate) fn start(
     let router = service::backup::add_service(router, &service, node.backup_workers.clone());
     let cdc = service::cdc::CdcEndpoint::new(&service, node.cdc_limits.clone());
     let router = cdc.add_to(router).add(diagnostics::service(&node.config.data_dir));
-    let router = service::import::add_services(router, &service, &node.config.shard);
+    let router = service::import::add_services(router, &service, node.config.shard.import);
     let replicas = Rc::new(crate::compare::service::Endpoint { node: node.clone(), host: host.clone() });
     let router = router.add(Rc::new(ReplicaService::new(replicas)));
     let log_backup = Rc::new(crate::log_backup::service::Endpoint { node: node.clone(), host: host.clone() });

@@ -64,5 +64,6 @@ pub use gc::lock_scan::{ScanFailure, scan_locks};
 pub use ident::NodeIdent;
 pub use log_repair::check_node_logs;
 pub use node::{EngineSource, Node, NodeReady};
+pub use service::{BackupConfig, CdcConfig, LogBackupConfig, ServiceConfig};
 pub use status::{StatusReport, metric_families};
 pub use survey::StoreSurvey;

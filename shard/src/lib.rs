@@ -67,11 +67,9 @@ pub use router::message::{
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use router::relay::{ConnectionOwners, Relay};
-pub use shared::background_limit::BackgroundLimit;
 pub use shared::destroyed_ranges::{DestroyedRange, DestroyedRanges};
 pub use shared::disk_usage::{DiskGauge, DiskUsage};
 pub use shared::gap_switch::GapSwitch;
-pub use shared::overload::OverloadGauge;
 pub use shared::removed_stores::RemovedStores;
 pub use shared::resources::{NodeResources, StorageGauge};
 pub use shared::version_gate::VersionGate;
@@ -85,16 +83,14 @@ pub use state::row_cache::{KeyKind, Row};
 pub use state::shard::{Environment, Shard};
 pub use state::taps::AppliedWrite;
 pub use state::write::PendingWrite;
-pub use types::cdc_config::CdcConfig;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
-    ApiMode, BackupConfig, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
+    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
 };
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::injected_bug::InjectedBug;
 pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
-pub use types::log_backup::LogBackupConfig;
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::range_deletes::range_deletes_after;

@@ -15,9 +15,9 @@ impl Config {
             grpc_compression: if sizing.server.gzip { GrpcCompression::Gzip } else { GrpcCompression::None },
             stream_window_size: sizing.server.stream_window_bytes.into(),
             background_jobs: Some(sizing.background_jobs),
-            cdc_memory: Some(sizing.shard.cdc.memory_bytes),
-            log_backup_memory: Some(sizing.shard.log_backup.memory_bytes),
-            backup_threads: Some(sizing.shard.backup.threads as u64),
+            cdc_memory: Some(sizing.service.cdc.memory_bytes),
+            log_backup_memory: Some(sizing.service.log_backup.memory_bytes),
+            backup_threads: Some(sizing.service.backup.threads as u64),
             gc_bytes_per_second: self.gc_bytes_per_second.or(Some(shard::GcConfig::default().bytes_per_second)),
             scrub_bytes_per_second: self
                 .scrub_bytes_per_second

@@ -8,6 +8,7 @@ use encryption::Method;
 use engine::rocks::RocksOptions;
 use pd_client::PdOptions;
 use serde::{Deserialize, Serialize};
+use server::{BackupConfig, CdcConfig, LogBackupConfig, ServiceConfig};
 use shard::{GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig, SnapshotConfig};
 
 use super::encryption::{MasterKeyType, Secret, secret};
@@ -258,19 +259,19 @@ keys! {
     backup_threads: Option<u64> = None,
     /// Size of the keys and values, before compression, at which a backup starts new files; from 64 KiB to 4 GiB.
     #[key("backup.sst-max-size", "size")]
-    backup_sst_max_size: u64 = shard::BackupConfig::default().piece_bytes,
+    backup_sst_max_size: u64 = BackupConfig::default().piece_bytes,
 
     /// Interval at which change feeds get their rows and a resolved timestamp; from 10 ms to 1 minute. A core takes at
     /// least 75 µs for each of its subscriptions. A stream of over 50 tables takes 2 ms for each, up to 1 s. Can be changed
     /// at run time.
     #[key("cdc.min-ts-interval", "duration")]
-    cdc_interval: Duration = shard::CdcConfig::default().interval,
+    cdc_interval: Duration = CdcConfig::default().interval,
     /// Subscriptions per node that read their past changes at a time; from 1 to 1024.
     #[key("cdc.incremental-scan-concurrency", "integer")]
-    cdc_scans: u64 = shard::CdcConfig::default().scans as u64,
+    cdc_scans: u64 = CdcConfig::default().scans as u64,
     /// Bytes of past changes that a node sends per second; at least 1 MiB, or 0 for no limit.
     #[key("cdc.incremental-scan-speed-limit", "size")]
-    cdc_scan_bytes_per_second: u64 = shard::CdcConfig::default().scan_bytes_per_second,
+    cdc_scan_bytes_per_second: u64 = CdcConfig::default().scan_bytes_per_second,
     /// Memory for subscriptions, their locks and their unsent changes; at least 16 MiB. It comes out of the budget's
     /// reserve. Default: a sixteenth of the budget, from 16 to 512 MiB.
     #[key("cdc.sink-memory-quota", "size")]
@@ -282,13 +283,13 @@ keys! {
     /// The longest time between two flushes of a task of `br log`; at least 1s. `basalt backup log` has a flag instead.
     /// Can be changed at run time.
     #[key("log-backup.max-flush-interval", "duration")]
-    log_backup_interval: Duration = shard::LogBackupConfig::default().flush_interval,
+    log_backup_interval: Duration = LogBackupConfig::default().flush_interval,
     /// Regions whose past changes a node reads at a time for the log backup; from 1 to 1024.
     #[key("log-backup.initial-scan-concurrency", "integer")]
-    log_backup_scans: u64 = shard::LogBackupConfig::default().scans as u64,
+    log_backup_scans: u64 = LogBackupConfig::default().scans as u64,
     /// Bytes of past changes that a node logs per second; at least 1 MiB, or 0 for no limit.
     #[key("log-backup.initial-scan-rate-limit", "size")]
-    log_backup_scan_rate: u64 = shard::LogBackupConfig::default().scan_bytes_per_second,
+    log_backup_scan_rate: u64 = LogBackupConfig::default().scan_bytes_per_second,
 
     /// GC sweeps a region when enough of it is garbage: 1.1 means 10%. Values from 0 to 1 act like 1, and those
     /// above 1.5 like 1.5. A negative value stops all GC. Can be changed at run time.
@@ -398,7 +399,7 @@ keys! {
     /// The longest value that a one-phase commit stores in its write record; from 255 bytes, as in TiKV, to 16 KiB. Such
     /// a value needs no second lookup, but slows down scans that need only keys.
     #[key("basalt.inline-value-size", "size")]
-    inline_value_size: u64 = ShardConfig::default().inline_value_bytes as u64,
+    inline_value_size: u64 = ServiceConfig::default().inline_value_bytes as u64,
     /// Compression of the last level: `lz4`, or `zstd` for smaller files and more CPU per cache miss.
     #[key("basalt.bottommost-compression", "choice")]
     bottommost_compression: SstCompression = SstCompression::Lz4,
@@ -437,10 +438,10 @@ keys! {
     /// Under lasting overload, a core rejects the requests that it could not serve within this time; at least 1 ms, or
     /// `0s` to reject none. Can be changed at run time.
     #[key("basalt.latency-target", "duration")]
-    latency_target: Duration = ShardConfig::default().latency_target,
+    latency_target: Duration = ServiceConfig::default().latency_target,
     /// Requests that take at least this long are reported in the log and the console. Can be changed at run time.
     #[key("basalt.slow-request-threshold", "duration")]
-    slow_request_threshold: Duration = ShardConfig::default().slow_request_threshold,
+    slow_request_threshold: Duration = ServiceConfig::default().slow_request_threshold,
     /// A hot region is split only while it has more than this fraction of its shard's load. 0 splits as far as TiKV
     /// does, which breaks up batches of requests. 1 disables load-based splits.
     #[key("basalt.split-min-load-share", "ratio")]
@@ -483,7 +484,7 @@ keys! {
     gc_life_time: Duration = GcConfig::default().life_time,
     /// Bandwidth limit per node for backups that have no rate limit of their own; at least 1 MiB, or 0 for no limit.
     #[key("basalt.backup-io-max-bytes-per-sec", "size")]
-    backup_bytes_per_second: u64 = shard::BackupConfig::default().default_bytes_per_second,
+    backup_bytes_per_second: u64 = BackupConfig::default().default_bytes_per_second,
     /// Memory for the locks and the unwritten changes of a log backup, and for the files of `br restore point`; at least
     /// 16 MiB. It comes out of the budget's reserve. Default: a sixteenth of the budget, from 16 to 512 MiB.
     #[key("basalt.log-backup-memory", "size")]

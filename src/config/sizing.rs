@@ -6,7 +6,7 @@
 
 use anyhow::{Result, bail};
 use raftlog::{ENTRY_BYTES_MAX, LogConfig};
-use server::MemoryBudget;
+use server::{BackupConfig, CdcConfig, LogBackupConfig, MemoryBudget, ServiceConfig};
 use shard::{ApiMode, GcConfig, LoadSplitConfig, MaintenanceConfig, PessimisticConfig, ShardConfig};
 
 use super::connections::ConnectionRoom;
@@ -42,6 +42,7 @@ pub struct Sizing {
     /// How many SSTs may stay open.
     pub open_ssts: u64,
     pub shard: ShardConfig,
+    pub service: ServiceConfig,
     pub log: LogConfig,
     /// Settings of the gRPC server, without certificates.
     pub server: net::ServerConfig,
@@ -96,6 +97,7 @@ impl Sizing {
             open_ssts: 0,
             background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
             shard: shard_config(config, shards),
+            service: service_config(config, shards),
             log: LogConfig { sync, encryption: config.encryption()?, ..LogConfig::default() },
             server: net::ServerConfig {
                 gzip: config.grpc_compression == GrpcCompression::Gzip,
@@ -105,9 +107,9 @@ impl Sizing {
             warnings,
         };
         sizing.budget.parts.push(("reserve", PROGRAM_BYTES + shards * IDLE_CORE_BYTES + total_bytes / 8 / MIB * MIB));
-        let cdc_bytes = (total_bytes / 16 / MIB * MIB).clamp(16 * MIB, sizing.shard.cdc.memory_bytes);
-        sizing.shard.cdc.memory_bytes = config.cdc_memory.unwrap_or(cdc_bytes);
-        sizing.shard.log_backup.memory_bytes = config.log_backup_memory.unwrap_or(cdc_bytes);
+        let cdc_bytes = (total_bytes / 16 / MIB * MIB).clamp(16 * MIB, sizing.service.cdc.memory_bytes);
+        sizing.service.cdc.memory_bytes = config.cdc_memory.unwrap_or(cdc_bytes);
+        sizing.service.log_backup.memory_bytes = config.log_backup_memory.unwrap_or(cdc_bytes);
         sizing.size_caches(config, machine, shards);
         sizing.size_large_result();
         sizing.size_write_path(config, shards);
@@ -154,9 +156,10 @@ impl Sizing {
     /// its size. A small node cannot spare that much, and also draws on the eighth in its reserve.
     fn size_large_result(&mut self) {
         let part_max = self.budget.total_bytes / 16 / MIB * MIB;
-        self.shard.result_bytes_max = self.shard.result_bytes_max.min(part_max.midpoint(self.budget.total_bytes / 8));
-        if self.shard.result_bytes_max > ShardConfig::RESPONSE_BYTES_MAX {
-            self.budget.parts.push(("large-result", part_max.min(2 * self.shard.result_bytes_max)));
+        self.service.result_bytes_max =
+            self.service.result_bytes_max.min(part_max.midpoint(self.budget.total_bytes / 8));
+        if self.service.result_bytes_max > ServiceConfig::RESPONSE_BYTES_MAX {
+            self.budget.parts.push(("large-result", part_max.min(2 * self.service.result_bytes_max)));
         }
     }
 
@@ -190,20 +193,20 @@ impl Sizing {
     fn size_traffic(&mut self) {
         let cores = self.cores as u64;
         let available = self.free_bytes() / cores;
-        let (shard, server) = (&mut self.shard, &mut self.server);
-        let parts = |shard: &ShardConfig, server: &net::ServerConfig| {
+        let (shard, service, server) = (&mut self.shard, &mut self.service, &mut self.server);
+        let parts = |shard: &ShardConfig, service: &ServiceConfig, server: &net::ServerConfig| {
             [
                 ("raft-send-queues", shard.raft_queue_bytes as u64),
-                ("requests", shard.request_bytes + server.core_inbound_bytes),
-                ("responses", shard.response_bytes + server.core_outbound_bytes),
+                ("requests", service.request_bytes + server.core_inbound_bytes),
+                ("responses", service.response_bytes + server.core_outbound_bytes),
                 ("network-windows", server.core_window_bytes),
             ]
         };
-        let wanted = parts(shard, server).iter().map(|(_, bytes)| bytes).sum();
+        let wanted = parts(shard, service, server).iter().map(|(_, bytes)| bytes).sum();
         let scale = Scale::fitting(wanted, available, Scale::TRAFFIC_MIN);
         shard.raft_queue_bytes = scale.apply_usize(shard.raft_queue_bytes);
-        shard.request_bytes = scale.apply(shard.request_bytes);
-        shard.response_bytes = scale.apply(shard.response_bytes);
+        service.request_bytes = scale.apply(service.request_bytes);
+        service.response_bytes = scale.apply(service.response_bytes);
         server.core_inbound_bytes = scale.apply(server.core_inbound_bytes);
         server.core_outbound_bytes = scale.apply(server.core_outbound_bytes);
         server.core_window_bytes = scale.apply(server.core_window_bytes);
@@ -215,7 +218,7 @@ impl Sizing {
         // A single message may exceed the limits above: a Raft message holds one full entry and a batch of others.
         let message_bytes = (self.budget.total_bytes / 4).max(shard.entry_max_bytes + 4 * MIB);
         server.message_bytes_max = server.message_bytes_max.min(message_bytes as usize);
-        self.budget.parts.extend(parts(shard, server).map(|(part, bytes)| (part, cores * bytes)));
+        self.budget.parts.extend(parts(shard, service, server).map(|(part, bytes)| (part, cores * bytes)));
     }
 
     fn check_memory(&mut self, config: &Config, shards: u64) {
@@ -305,6 +308,34 @@ fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) 
     }
 }
 
+/// Returns the settings of the services, with the default memory limits.
+fn service_config(config: &Config, shards: u64) -> ServiceConfig {
+    ServiceConfig {
+        inline_value_bytes: config.inline_value_size as usize,
+        latency_target: config.latency_target,
+        slow_request_threshold: config.slow_request_threshold,
+        backup: BackupConfig {
+            threads: config.backup_threads.unwrap_or((shards / 2).clamp(1, 8)) as usize,
+            piece_bytes: config.backup_sst_max_size,
+            default_bytes_per_second: config.backup_bytes_per_second,
+        },
+        cdc: CdcConfig {
+            interval: config.cdc_interval,
+            scans: config.cdc_scans as usize,
+            scan_bytes_per_second: config.cdc_scan_bytes_per_second,
+            ..Default::default()
+        },
+        log_backup: LogBackupConfig {
+            is_enabled: config.log_backup_enabled,
+            flush_interval: config.log_backup_interval,
+            scans: config.log_backup_scans as usize,
+            scan_bytes_per_second: config.log_backup_scan_rate,
+            ..Default::default()
+        },
+        ..Default::default()
+    }
+}
+
 /// Returns the settings of one of `shards` shards, with the default memory limits.
 fn shard_config(config: &Config, shards: u64) -> ShardConfig {
     ShardConfig {
@@ -328,9 +359,6 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
         entry_max_bytes: config.raft_entry_max_size.min(ENTRY_BYTES_MAX as u64),
         log_stall: config.log_stall,
         key_bytes_max: config.key_bytes_max() as usize,
-        inline_value_bytes: config.inline_value_size as usize,
-        latency_target: config.latency_target,
-        slow_request_threshold: config.slow_request_threshold,
         log_writes_per_second: config.log_writes_per_second,
         background_bytes_per_second: config.background_bytes_per_second,
         raft_connections: config.raft_connections as usize,
@@ -342,24 +370,6 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
             bytes_per_second: config.gc_bytes_per_second.unwrap_or(GcConfig::default().bytes_per_second),
             follows_backlog: config.gc_bytes_per_second.is_none(),
             ..GcConfig::default()
-        },
-        backup: shard::BackupConfig {
-            threads: config.backup_threads.unwrap_or((shards / 2).clamp(1, 8)) as usize,
-            piece_bytes: config.backup_sst_max_size,
-            default_bytes_per_second: config.backup_bytes_per_second,
-        },
-        cdc: shard::CdcConfig {
-            interval: config.cdc_interval,
-            scans: config.cdc_scans as usize,
-            scan_bytes_per_second: config.cdc_scan_bytes_per_second,
-            ..Default::default()
-        },
-        log_backup: shard::LogBackupConfig {
-            is_enabled: config.log_backup_enabled,
-            flush_interval: config.log_backup_interval,
-            scans: config.log_backup_scans as usize,
-            scan_bytes_per_second: config.log_backup_scan_rate,
-            ..Default::default()
         },
         compare: shard::CompareConfig {
             interval: config.compare_interval,

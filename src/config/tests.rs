@@ -272,15 +272,10 @@ fn values_out_of_range_are_rejected_by_name() {
 fn a_large_machine_keeps_the_defaults_of_a_shard() {
     let (sizing, defaults) = (sized(&Config::default()), ShardConfig::default());
     let limits = |shard: &ShardConfig| {
-        (
-            shard.replay_cap_bytes,
-            shard.flush_at_bytes,
-            shard.inbox_max_bytes,
-            shard.response_bytes,
-            shard.raft_queue_bytes,
-        )
+        (shard.replay_cap_bytes, shard.flush_at_bytes, shard.inbox_max_bytes, shard.raft_queue_bytes)
     };
     assert_eq!(limits(&sizing.shard), limits(&defaults));
+    assert_eq!(sizing.service.response_bytes, server::ServiceConfig::default().response_bytes);
     assert_eq!((sizing.log.segment_bytes, sizing.server.core_inbound_bytes), (16 * MIB, 512 * MIB));
     assert_eq!((sizing.cores, sizing.background_jobs, sizing.block_cache_bytes >> 30), (16, 16, 76));
     assert_eq!(sizing.shard.maintenance.soft_pending_bytes, 12 << 30);

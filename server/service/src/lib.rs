@@ -6,6 +6,7 @@
 //! - `request` decodes it, admits it under the memory quota, and gives it latches and snapshots.
 //! - `raw`, `txn` or `split` executes it.
 //! - `state` outlives it: admission control, memory locks, lock waiters, metrics. `types` encodes its response.
+//! - `shared` is the little state that all cores have in common.
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
 //! [`backup`] backups, [`import`] bulk imports, and [`cdc`] change feeds, on which [`log_backup`] builds.
@@ -13,6 +14,7 @@
 pub mod backup;
 mod backup_file;
 pub mod cdc;
+mod config;
 pub mod deadlock;
 mod dispatch;
 pub mod import;
@@ -20,13 +22,16 @@ pub mod log_backup;
 mod raft;
 mod raw;
 mod request;
+mod shared;
 mod split;
 mod state;
 mod txn;
 mod types;
 
+pub use config::{BackupConfig, CdcConfig, LogBackupConfig, ServiceConfig};
 pub use dispatch::ServiceHandle;
 pub use dispatch::forward::Forwarding;
 pub use dispatch::router::serve_remote;
+pub use shared::{BackgroundLimit, OnlineDuration, OverloadGauge, ServiceResources};
 pub use state::health::heartbeat_slow_score;
 pub use state::{LockResolver, TikvService};

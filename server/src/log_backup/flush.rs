@@ -41,7 +41,7 @@ pub(super) async fn run(run: &Run<'_>) {
     let (keys, writer) = run.retry(Activity::Flush, async || prepare(run).await).await;
     let recorder = Recorder::start(
         run.host,
-        &run.node.config.shard,
+        &run.node.config.service,
         &run.ranges(),
         run.current().checkpoint,
         run.task.is_native(),
@@ -61,7 +61,7 @@ pub(super) async fn run(run: &Run<'_>) {
 
 /// Checks that the node can run the task. Also returns the id of the writer.
 async fn prepare(run: &Run<'_>) -> Outcome<(Keys, u64)> {
-    if !run.node.config.shard.log_backup.is_enabled {
+    if !run.node.config.service.log_backup.is_enabled {
         return Err("log-backup.enable is false".into());
     } else if run.node.config.api == ApiMode::V1Ttl {
         return Err("the keys of API V1 with TTL have no history".into());

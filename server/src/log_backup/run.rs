@@ -81,7 +81,7 @@ impl<'a> Run<'a> {
 
     pub(super) fn flush_interval(&self) -> Duration {
         // As in TiKV, a flush of br's task is due before its maximum interval.
-        let longest = self.host.node.resources.log_flush_interval.or(self.node.config.shard.log_backup.flush_interval);
+        let longest = self.node.services.log_flush_interval.get();
         self.task.flush_interval.unwrap_or(longest * 4 / 5)
     }
 

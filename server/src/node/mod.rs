@@ -23,6 +23,7 @@ use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::{DiskBudget, Engine};
 use executor::{MailboxReceiver, MailboxSender};
 use raftlog::LogConfig;
+use service::ServiceResources;
 use service::backup::BackupWorkers;
 use service::cdc::CdcLimits;
 use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombstones};
@@ -130,6 +131,7 @@ pub struct Node {
     pub(crate) polls_disk_fast: AtomicBool,
     pub(crate) connections: Vec<net::ConnectionCounter>,
     pub(crate) connection_owners: Arc<ConnectionOwners>,
+    pub(crate) services: Arc<ServiceResources>,
     pub(crate) backup_workers: Arc<BackupWorkers>,
     pub(crate) cdc_limits: Arc<CdcLimits>,
     pub(crate) log_checkpoints: LogCheckpoints,
@@ -162,8 +164,9 @@ impl Node {
             disk_limits: Mutex::new(config.disk),
             polls_disk_fast: AtomicBool::new(false),
             connection_owners: ConnectionOwners::new(cores, &config.shard),
-            backup_workers: BackupWorkers::new(config.shard.backup),
-            cdc_limits: CdcLimits::new(config.shard.cdc),
+            services: ServiceResources::new(&config.service),
+            backup_workers: BackupWorkers::new(config.service.backup),
+            cdc_limits: CdcLimits::new(config.service.cdc),
             log_checkpoints: LogCheckpoints::default(),
             compare_io: config.shard.compare.bucket(),
             verdict_reloads: OnceLock::new(),

@@ -21,6 +21,7 @@ use crate::node::stop_removed;
 const FIRST_POLL_WAIT: Duration = Duration::from_secs(1);
 
 fn store_stats(
+    node: &Node,
     coordinator: &Coordinator,
     store: u64,
     started: u64,
@@ -31,7 +32,8 @@ fn store_stats(
     let Space { capacity, available } = space;
     let host = coordinator.host();
     let is_slow = host.as_ref().is_ok_and(|host| host.node.resources.stalls.load(Ordering::Relaxed) > 0);
-    let slow_score = host.as_ref().map_or(1, |host| service::heartbeat_slow_score(&host.node.resources));
+    let slow_score =
+        host.as_ref().map_or(1, |host| service::heartbeat_slow_score(&host.node.resources, &node.services.overload));
     let used_size = host.as_ref().map_or(0, |host| host.node.resources.storage.file_bytes());
     let is_full = host.is_ok_and(|host| host.node.resources.disk.usage() > DiskUsage::Normal);
     // Health checks take a busy store for full unless another field gives the reason.
@@ -75,7 +77,7 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
         // PD divides by the interval.
         let now = executor::unix_time().seconds().max(since + 1);
         let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };
-        let stats = store_stats(&coordinator, host.node.store.0, start_timestamp, (since, now), space);
+        let stats = store_stats(&node, &coordinator, host.node.store.0, start_timestamp, (since, now), space);
         since = now;
         let report = coordinator.recovery.report();
         let reported = report.as_ref().map(|report| report.step);

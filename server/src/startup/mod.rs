@@ -134,7 +134,7 @@ async fn serve(
         spawn_background(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.shards)),
         spawn_background(inventory.clone().keep_saved(node.clone())),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
-        spawn_background(crate::pd::resource_groups::follow(coordinator.clone(), node.config.store_heartbeat)),
+        spawn_background(crate::pd::resource_groups::follow(node.clone(), coordinator.clone())),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
         spawn_background(watermarks::follow(coordinator.clone(), data_dir.clone(), store.clone(), start)),
         spawn_background(report_splits(coordinator.clone())),
@@ -227,8 +227,6 @@ async fn start_shards(
     // A log backup may be running until PD says otherwise.
     shared.resources.gap_switch.switch_on_at(executor::now());
     shared.resources.disk_budget.set_limit(node.config.shard.background_bytes_per_second);
-    shared.resources.overload.set_target(node.config.shard.latency_target);
-    shared.resources.set_slow_request_threshold(node.config.shard.slow_request_threshold);
     let logs = inventory.log_configs(&node.config.log);
     send_to_cores(node, || ToCore::Open { shared: shared.clone(), logs: logs.clone(), ident: ident.clone() }).await?;
     let mut claims: Vec<Claim> = Vec::new();

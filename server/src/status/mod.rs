@@ -182,10 +182,11 @@ impl Status {
                 .map_err(|error| format!("the body is not a JSON object: {error}"))?;
             let limits = source.update(&changes)?;
             *self.node.disk_limits() = limits;
-            self.host.node.resources.overload.set_target(source.latency_target());
-            self.host.node.resources.set_slow_request_threshold(source.slow_request_threshold());
-            self.host.node.resources.cdc_interval.set(source.cdc_interval());
-            self.host.node.resources.log_flush_interval.set(source.log_flush_interval());
+            let services = &self.node.services;
+            services.latency_target.set(source.latency_target());
+            services.slow_request_threshold.set(source.slow_request_threshold());
+            services.cdc_interval.set(source.cdc_interval());
+            services.log_flush_interval.set(source.log_flush_interval());
             if changes.contains_key(switch::KEY)
                 && !switch::apply(&self.node, &self.host, self.coordinator.pd().ok(), source.gc_ratio()).await
             {

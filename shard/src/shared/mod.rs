@@ -2,13 +2,11 @@
 //!
 //! A get, a put, a commit or a Raft batch must not wait for another core here. They use atomics and published values.
 
-pub(crate) mod background_limit;
 pub(crate) mod destroyed_ranges;
 pub(crate) mod disk_usage;
 pub(crate) mod gap_switch;
 pub(crate) mod gc_backlog;
 pub(crate) mod log_budget;
-pub(crate) mod overload;
 pub(crate) mod peer_registry;
 pub(crate) mod removed_stores;
 pub(crate) mod resources;

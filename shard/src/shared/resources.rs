@@ -7,13 +7,11 @@ use base::TokenBucket;
 use engine::DiskBudget;
 
 use crate::beacon::liveness::Liveness;
-use crate::shared::background_limit::BackgroundLimit;
 use crate::shared::destroyed_ranges::DestroyedRanges;
 use crate::shared::disk_usage::DiskGauge;
 use crate::shared::gap_switch::GapSwitch;
 use crate::shared::gc_backlog::GcBacklog;
 use crate::shared::log_budget::LogBudget;
-use crate::shared::overload::OverloadGauge;
 use crate::shared::peer_registry::PeerRegistry;
 use crate::shared::removed_stores::RemovedStores;
 use crate::shared::version_gate::VersionGate;
@@ -29,10 +27,6 @@ pub struct NodeResources {
     pub stalls: AtomicUsize,
     /// Whether the Raft log is much slower than on most other stores.
     pub is_log_slow: AtomicBool,
-    /// The latency target and the load of the cores.
-    pub overload: OverloadGauge,
-    /// `basalt.slow-request-threshold`, in nanoseconds.
-    slow_request_nanos: AtomicU64,
     /// The disk bandwidth of all background work, which applies on top of the limits below.
     pub disk_budget: Arc<DiskBudget>,
     /// The disk rate limit for sending and receiving snapshots.
@@ -50,22 +44,14 @@ pub struct NodeResources {
     pub(crate) size_scan_io: TokenBucket,
     /// When the next SST may be recompressed or encrypted, as the nanoseconds of an instant.
     pub(crate) rewrite_pause_end: AtomicU64,
-    /// The CPU limit for TiDB's background tasks.
-    pub background: Arc<BackgroundLimit>,
     /// Bytes used by in-memory pessimistic locks.
     pub lock_bytes: Arc<AtomicUsize>,
-    /// Whether a core holds a response that is too large for its quota.
-    pub has_oversize_response: AtomicBool,
     /// The files that wait to be ingested.
     pub staging: Arc<Staging>,
     /// The import mode, and whether imports are suspended.
     pub import_switches: ImportSwitches,
     /// The queue and the speed limit of downloads.
     pub downloads: Downloads,
-    /// `cdc.min-ts-interval`.
-    pub cdc_interval: OnlineDuration,
-    /// `log-backup.max-flush-interval`.
-    pub log_flush_interval: OnlineDuration,
     /// Whether the gaps of a log backup are recorded.
     pub gap_switch: GapSwitch,
     /// The stores whose Raft messages are refused.
@@ -78,22 +64,6 @@ pub struct NodeResources {
     pub(crate) liveness: Liveness,
     pub(crate) log_budget: LogBudget,
     pub(crate) peers: Arc<PeerRegistry>,
-}
-
-/// A positive duration that may replace a configured one at run time.
-#[derive(Default)]
-pub struct OnlineDuration(AtomicU64);
-
-impl OnlineDuration {
-    /// Replaces the value.
-    pub fn set(&self, value: std::time::Duration) {
-        self.0.store(value.as_millis() as u64, Ordering::Relaxed);
-    }
-
-    /// Returns the value, or `configured` if none was set.
-    pub fn or(&self, configured: std::time::Duration) -> std::time::Duration {
-        Some(self.0.load(Ordering::Relaxed)).filter(|ms| *ms > 0).map_or(configured, std::time::Duration::from_millis)
-    }
 }
 
 /// Tells the other stores, until it is dropped, that this node gets no timestamps from PD.
@@ -123,14 +93,12 @@ impl NodeResources {
 
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket, disk_budget: Arc<DiskBudget>) -> Arc<NodeResources> {
-        let (disk, storage, stalls, overload, lock_bytes, staging, import_switches, liveness) = Default::default();
+        let (disk, storage, stalls, lock_bytes, staging, import_switches, liveness) = Default::default();
         Arc::new(NodeResources {
             disk,
             storage,
             stalls,
             is_log_slow: AtomicBool::new(false),
-            overload,
-            slow_request_nanos: AtomicU64::new(u64::MAX),
             disk_budget,
             snapshot_io,
             rewrite_pause_end: AtomicU64::new(0),
@@ -140,12 +108,8 @@ impl NodeResources {
             gc_ratio: NodeResources::DEFAULT_GC_RATIO.to_bits().into(),
             is_gc_stopped_in_cluster: AtomicBool::new(false),
             gc_stops: AtomicU64::new(0),
-            cdc_interval: OnlineDuration::default(),
-            log_flush_interval: OnlineDuration::default(),
             gap_switch: GapSwitch::default(),
-            background: Arc::default(),
             lock_bytes,
-            has_oversize_response: AtomicBool::new(false),
             staging,
             import_switches,
             downloads: Downloads::default(),
@@ -173,16 +137,6 @@ impl NodeResources {
     /// Returns the share of garbage from which a region is swept.
     pub(crate) fn garbage_share(&self) -> f64 {
         (f64::from_bits(self.gc_ratio.load(Ordering::Relaxed)) - 1.0).clamp(0.0, 0.5)
-    }
-
-    /// Returns the time from which a request is reported to PD as slow.
-    pub fn slow_request_threshold(&self) -> std::time::Duration {
-        std::time::Duration::from_nanos(self.slow_request_nanos.load(Ordering::Relaxed))
-    }
-
-    /// Sets that time for all cores.
-    pub fn set_slow_request_threshold(&self, threshold: std::time::Duration) {
-        self.slow_request_nanos.store(u64::try_from(threshold.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 }
 

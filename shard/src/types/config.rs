@@ -7,11 +7,9 @@ use std::time::Duration;
 use base::TokenBucket;
 
 use crate::staging::ImportConfig;
-use crate::types::cdc_config::CdcConfig;
 use crate::types::compare_config::CompareConfig;
 use crate::types::injected_bug::InjectedBug;
 use crate::types::load::LoadSplitConfig;
-use crate::types::log_backup::LogBackupConfig;
 
 /// The configuration of a shard.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -64,9 +62,6 @@ pub struct ShardConfig {
     /// Bytes of keys and values that a migration reads and writes at a time.
     #[default(256 << 10)]
     pub migration_chunk_bytes: usize,
-    /// Bytes of changes that a flashback plans and writes at a time.
-    #[default(mvcc::txn::command::Flashback::SLICE_BYTES)]
-    pub flashback_batch_bytes: usize,
     /// Maximum length of a raw key, and of an encoded transactional key (`storage.max-key-size`).
     #[default(super::key_limit::KeyLimit::DEFAULT_BYTES)]
     pub key_bytes_max: usize,
@@ -77,18 +72,12 @@ pub struct ShardConfig {
     /// larger write would block the core for milliseconds.
     #[default(256 << 10)]
     pub entry_cut_bytes: usize,
-    /// The longest value that a 1PC stores in its write record (`basalt.inline-value-size`).
-    #[default(4 << 10)]
-    pub inline_value_bytes: usize,
     /// Committed writes that followers gather before they apply them.
     #[default(64 << 10)]
     pub delayed_apply_bytes: usize,
     /// The memory of the engine's index of locked keys. With more locks, reads search the lock CF.
     #[default(1 << 20)]
     pub lock_index_bytes: usize,
-    /// Work on more keys than this runs in the blocking pool, or in slices.
-    #[default(1024)]
-    pub keys_on_core_max: usize,
     /// Bytes of proposals in the inbox above which writers wait.
     #[default(64 << 20)]
     pub inbox_max_bytes: usize,
@@ -109,21 +98,6 @@ pub struct ShardConfig {
     pub slow_log_write: Duration,
     /// Only for tests: the node registers like release 0.2.0, which closes the version gate.
     pub poses_as_old_release: bool,
-    /// Bytes of large requests that a core processes at a time.
-    #[default(256 << 20)]
-    pub request_bytes: u64,
-    /// Bytes of responses that a core buffers until their sockets accept them.
-    #[default(256 << 20)]
-    pub response_bytes: u64,
-    /// Maximum size of a coprocessor result. Encoding one takes twice its size.
-    #[default(1 << 30)]
-    pub result_bytes_max: u64,
-    /// The initial latency target of admission control (`basalt.latency-target`). Zero disables load shedding.
-    #[default(Duration::from_millis(50))]
-    pub latency_target: Duration,
-    /// The initial time from which a request is reported as slow (`basalt.slow-request-threshold`).
-    #[default(Duration::from_millis(100))]
-    pub slow_request_threshold: Duration,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
     #[default(Duration::from_secs(1))]
     pub busy_timeout: Duration,
@@ -153,12 +127,6 @@ pub struct ShardConfig {
     pub log_retention_bytes: u64,
     /// GC settings.
     pub gc: GcConfig,
-    /// Limits for backups.
-    pub backup: BackupConfig,
-    /// Settings for change feeds.
-    pub cdc: CdcConfig,
-    /// Settings for log backup.
-    pub log_backup: LogBackupConfig,
     /// Limits for imported files.
     pub import: ImportConfig,
     /// Compaction checks, the scrub and flow control.
@@ -258,9 +226,6 @@ impl SnapshotConfig {
 }
 
 impl ShardConfig {
-    /// Maximum size of a response within a core's quota. Only a coprocessor's result may be larger.
-    pub const RESPONSE_BYTES_MAX: u64 = 256 << 20;
-
     /// Returns the size up to which writes share an entry. A larger entry would delay its first write.
     pub(crate) fn shared_entry_bytes(&self) -> usize {
         self.entry_cut_bytes / 4
@@ -337,20 +302,6 @@ impl GcConfig {
     pub fn bucket(&self) -> TokenBucket {
         TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
     }
-}
-
-/// Node-wide limits for backups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
-pub struct BackupConfig {
-    /// Ranges that are copied at a time (`backup.num-threads`). Each keeps about one thread busy.
-    #[default(1)]
-    pub threads: usize,
-    /// Bytes of keys and values after which a backup starts new files (`backup.sst-max-size`). The default bounds the
-    /// work that a failure loses, and the temporary space of a restore.
-    #[default(96 << 20)]
-    pub piece_bytes: u64,
-    /// Rate limit for all requests that have none (`basalt.backup-io-max-bytes-per-sec`); 0 is unlimited, as in TiKV.
-    pub default_bytes_per_second: u64,
 }
 
 /// Settings for pessimistic locks, with TiKV's defaults.

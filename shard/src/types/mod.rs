@@ -1,6 +1,5 @@
 //! Plain data that every other module uses: configuration, errors, records and metrics.
 
-pub(crate) mod cdc_config;
 pub(crate) mod compare_config;
 pub(crate) mod config;
 pub(crate) mod error;
@@ -9,7 +8,6 @@ pub(crate) mod injected_bug;
 pub(crate) mod key_limit;
 pub(crate) mod key_ranges;
 pub(crate) mod load;
-pub(crate) mod log_backup;
 pub(crate) mod metrics;
 pub(crate) mod operator;
 pub(crate) mod range_deletes;

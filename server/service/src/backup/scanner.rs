@@ -16,6 +16,7 @@ use super::job::Job;
 use super::piece::{Chunk, Piece};
 use crate::request::priority::{charged, wait_for_limit};
 use crate::request::region_view;
+use crate::shared::BackgroundLimit;
 
 /// Entries per slice, which takes about 100 µs. After each slice, a job yields its CPU to a core that waits for it.
 const SLICE_ENTRIES: u64 = 128;
@@ -79,7 +80,7 @@ impl Scanner {
     /// Runs the next job. The scan is complete after [`PieceEnd::Range`].
     pub(super) async fn next(
         mut self: Box<Self>,
-        limit: Option<Arc<shard::BackgroundLimit>>,
+        limit: Option<Arc<BackgroundLimit>>,
     ) -> Result<(Box<Scanner>, Batch), BackupError> {
         if let Some(limit) = &limit {
             wait_for_limit(limit, || false).await;

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base::TokenBucket;
 use executor::Semaphore;
-use shard::BackupConfig;
+
+use crate::config::BackupConfig;
 
 /// Admits at most `backup.num-threads` ranges at a time, from the requests of all cores, in the order of their arrival.
 pub struct BackupWorkers {

@@ -27,9 +27,9 @@ use base::TokenBucket;
 use executor::{Class, Semaphore};
 use proto::cdcpb::{ChangeData, ChangeDataEvent, ChangeDataRequest, ChangeDataService};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
-use shard::CdcConfig;
 
 use crate::TikvService;
+use crate::config::CdcConfig;
 use crate::state::cdc_metrics::CdcMetrics;
 use quota::NodeQuota;
 use resolver::{Pace, Resolver};

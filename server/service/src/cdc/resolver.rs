@@ -69,7 +69,7 @@ impl Resolver {
     async fn run(self: Rc<Self>) {
         let (mut feeds, resources, mut outage) = (self.added.take(), &self.service.host.node.resources, None);
         while !feeds.is_empty() {
-            let interval = resources.cdc_interval.or(self.limits.config.interval);
+            let interval = self.service.shared.cdc_interval.get();
             let next = executor::now() + interval.max(self.pace.least).max(self.pace.per_feed * feeds.len() as u32);
             let fresh = self.fetch_timestamp().await;
             // The report comes first, so that no leader moves if PD is down for all.

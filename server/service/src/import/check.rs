@@ -12,8 +12,7 @@ use proto::import_sstpb::{DownloadRequest, IngestResponse, SstMeta};
 use proto::kvrpcpb::{Context, KvPair, RawBatchGetRequest, RawBatchGetResponse, RawScanResponse};
 use proto::rpc::{self, CallContext, Status};
 use proto::shallow::tag;
-use shard::ShardConfig;
-use shard::staging::StagingError;
+use shard::staging::{ImportConfig, StagingError};
 
 use crate::TikvService;
 use crate::import::download::{Entries, with_file};
@@ -47,8 +46,8 @@ impl Restore for Checker {
 }
 
 impl Checker {
-    pub(super) fn new(service: &Rc<TikvService>, config: &ShardConfig) -> Checker {
-        Checker { importer: Importer::new(&service.host, config), service: service.clone() }
+    pub(super) fn new(service: &Rc<TikvService>, config: ImportConfig) -> Checker {
+        Checker { importer: Importer::new(service, config), service: service.clone() }
     }
 
     async fn check_file(

@@ -56,7 +56,7 @@ pub(super) async fn with_file<T>(
     let downloads = &importer.host.node.resources.downloads;
     let _turn = downloads.wait_for_turn(RUNNING_PER_CORE * executor::cores()).await.map_err(to_status)?;
 
-    let stager = Stager::start_download(importer, meta).await?.limited_for(&context);
+    let stager = Stager::start_download(importer, meta).await?.limited_for(&importer.background, &context);
     let cf = Cf::from_name(&meta.cf_name).unwrap_or(Cf::Default);
     let rewriter = Rewriter::new(request, cf, &stager.writer().region().end_key).map_err(to_status)?;
     let (file, limiter) = (stager.writer().temporary_path(), downloads.limiter());

@@ -18,6 +18,7 @@ mod upload;
 mod write;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use proto::basalt::{ImportPeerService, RestoreService};
@@ -27,8 +28,9 @@ use proto::kvrpcpb::Context;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use shard::import::ImportError;
 use shard::staging::ImportConfig;
-use shard::{CoreHost, RegionError, ShardConfig, check_store};
+use shard::{CoreHost, RegionError, check_store};
 
+use crate::shared::BackgroundLimit;
 use crate::state::pd_clock::{PdClock, StoredTsError};
 use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::errors::region_error;
@@ -43,11 +45,10 @@ const FILES_MAX: usize = 4096;
 const BOTTOMMOST_LEVEL: i32 = -1;
 
 /// Adds the import services of the core of `service` to `router`.
-pub fn add_services(router: net::Router, service: &Rc<TikvService>, config: &ShardConfig) -> net::Router {
-    let importer = Importer::new(&service.host, config);
+pub fn add_services(router: net::Router, service: &Rc<TikvService>, config: ImportConfig) -> net::Router {
     let peer = ImportPeerService::new(Rc::new(peer::Endpoint(service.host.clone())));
     let restore = RestoreService::new(Rc::new(check::Checker::new(service, config)));
-    router.add(Rc::new(ImportSstService::new(importer))).add(Rc::new(peer)).add(Rc::new(restore))
+    router.add(Rc::new(ImportSstService::new(Importer::new(service, config)))).add(Rc::new(peer)).add(Rc::new(restore))
 }
 
 /// One core's instance of the service.
@@ -56,15 +57,17 @@ struct Importer {
     config: ImportConfig,
     /// The node's memory for the parts that `Apply` reads.
     part_bytes: u64,
+    background: Arc<BackgroundLimit>,
     clock: Rc<PdClock>,
 }
 
 impl Importer {
-    fn new(host: &Rc<CoreHost>, config: &ShardConfig) -> Rc<Importer> {
+    fn new(service: &TikvService, config: ImportConfig) -> Rc<Importer> {
         Rc::new(Importer {
-            host: host.clone(),
-            config: config.import,
-            part_bytes: config.log_backup.memory_bytes,
+            host: service.host.clone(),
+            config,
+            part_bytes: service.config.log_backup.memory_bytes,
+            background: service.shared.background.clone(),
             clock: Rc::default(),
         })
     }

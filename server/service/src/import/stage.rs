@@ -15,11 +15,12 @@ use proto::kvrpcpb::{ApiVersion, Context};
 use proto::metapb;
 use proto::rpc::{Inbound, Status, decode};
 use shard::staging::{StagingError, StagingWriter, check_identity};
-use shard::{ApiMode, BackgroundLimit, DiskUsage, NodeResources};
+use shard::{ApiMode, DiskUsage, NodeResources};
 
 use crate::import::Importer;
 use crate::request::DECODED_ON_CORE_MAX;
 use crate::request::priority::{charged, wait_for_limit};
+use crate::shared::BackgroundLimit;
 
 /// How long a stream waits for the local peer to reach the file's region epoch. Clients write right after they have
 /// split a region, when this peer may not have applied the split yet.
@@ -82,9 +83,8 @@ impl Stager {
         Ok(Stager { writer, resources, key_modes, background: None })
     }
 
-    /// Applies the CPU limit of background tasks, if `context` is that of one.
-    pub(super) fn limited_for(self, context: &Context) -> Stager {
-        let limit = &self.resources.background;
+    /// Applies `limit`, if `context` is that of a background task.
+    pub(super) fn limited_for(self, limit: &Arc<BackgroundLimit>, context: &Context) -> Stager {
         Stager { background: limit.applies_to(&context.request_source).then(|| limit.clone()), ..self }
     }
 

@@ -23,7 +23,7 @@ pub(super) async fn receive(
     importer.check_cluster(&context)?;
     let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Write.name().into(), ..meta.clone() })
         .await?
-        .limited_for(&context);
+        .limited_for(&importer.background, &context);
     let (txn_source, api) = (context.txn_source, importer.host.node.api);
     while let Some(request) = next(&mut requests).await? {
         let Some(write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };
@@ -65,7 +65,7 @@ pub(super) async fn receive_raw(
     importer.check_cluster(&context)?;
     let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Default.name().into(), ..meta.clone() })
         .await?
-        .limited_for(&context);
+        .limited_for(&importer.background, &context);
     let (api, start) = (importer.host.node.api, executor::unix_time().seconds());
     while let Some(request) = next(&mut requests).await? {
         let Some(raw_write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };

@@ -15,13 +15,14 @@ use mvcc::txn::TimeStamp;
 use prost::Message as _;
 use proto::cdcpb::event::{Entries, Row};
 use proto::metapb::Region;
-use shard::{ApiMode, CdcConfig, Control, CoreHost, LogBackupConfig, ShardConfig};
+use shard::{ApiMode, Control, CoreHost};
 
 use crate::cdc::CdcLimits;
 use crate::cdc::consumer::{Budget, Consumer};
 use crate::cdc::error::FeedError;
 use crate::cdc::quota::Charge;
 use crate::cdc::subscription::Registration;
+use crate::config::{CdcConfig, LogBackupConfig, ServiceConfig};
 
 /// The part of the memory from which a flush is due.
 const FLUSH_DIVISOR: u64 = 16;
@@ -103,7 +104,7 @@ impl Recorder {
     /// Has all cores record the commits in encoded `ranges` after `checkpoint`.
     pub fn start(
         host: &CoreHost,
-        config: &ShardConfig,
+        config: &ServiceConfig,
         ranges: &[(Bytes, Bytes)],
         checkpoint: u64,
         is_native: bool,

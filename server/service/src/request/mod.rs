@@ -27,6 +27,7 @@ use proto::kvrpcpb::{CommandPri, Context};
 use proto::rpc::LocalFuture;
 
 use crate::TikvService;
+use crate::shared::BackgroundLimit;
 use crate::state::metrics::count;
 use crate::state::tikv_metrics::Failure;
 use crate::types::errors::region_error;
@@ -69,7 +70,7 @@ pub(crate) struct Request {
     /// Known once the request has looked up its region.
     priority: Cell<CommandPri>,
     /// Set for the scans of TiDB's background tasks.
-    pub(crate) background: Option<Arc<shard::BackgroundLimit>>,
+    pub(crate) background: Option<Arc<BackgroundLimit>>,
     pub(crate) tracker: Tracker,
     /// The size of the encoded request.
     pub(crate) body_bytes: usize,

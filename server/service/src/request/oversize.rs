@@ -8,14 +8,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use shard::{NodeResources, RegionError};
+use shard::RegionError;
 
 use crate::request::Request;
+use crate::shared::ServiceResources;
 use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome};
 
 /// The right to hold the node's oversize response. Any core may drop it.
-pub(crate) struct OversizePermit(Arc<NodeResources>);
+pub(crate) struct OversizePermit(Arc<ServiceResources>);
 
 impl OversizePermit {
     /// Keeps the permit until `response` is dropped.
@@ -44,7 +45,7 @@ impl AsRef<[u8]> for OversizeResponse {
 impl Request {
     /// Reserves a total of `bytes` for a coprocessor result.
     pub(crate) fn reserve_result(&mut self, bytes: u64) -> Outcome<()> {
-        let limit = self.service.result_bytes_max.max(RESPONSE_BYTES_MAX);
+        let limit = self.service.config.result_bytes_max.max(RESPONSE_BYTES_MAX);
         if bytes > limit {
             return Err(CommandError::Read(format!(
                 "the result of one region is larger than {} MiB; split the region or enable paging",
@@ -63,7 +64,7 @@ impl Request {
     }
 
     fn acquire_permit(&self) -> Result<OversizePermit, RegionError> {
-        let resources = &self.service.host.node.resources;
+        let resources = &self.service.shared;
         if resources.has_oversize_response.swap(true, Ordering::Acquire) {
             let reason = "another very large response is in progress".into();
             return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::kvrpcpb::{CommandPri, Context};
-use shard::{BackgroundLimit, RegionError};
+use shard::RegionError;
 
 use crate::request::Request;
 use crate::request::cost::with_cpu_time;
+use crate::shared::BackgroundLimit;
 use crate::state::metrics::count;
 
 /// The delay of each lower priority.
@@ -57,7 +58,7 @@ pub(crate) async fn wait_for_limit(limit: &BackgroundLimit, must_stop: impl Fn()
 impl crate::TikvService {
     /// Returns the limit for a request that is one of TiDB's background tasks.
     pub(crate) fn background_limit(&self, context: &Context) -> Option<Arc<BackgroundLimit>> {
-        let limit = &self.host.node.resources.background;
+        let limit = &self.shared.background;
         limit.applies_to(&context.request_source).then(|| limit.clone()).inspect(|_| count(&self.metrics.background))
     }
 }

@@ -21,7 +21,7 @@ impl Request {
     pub(crate) fn observe(&self, tag: u32, requests: usize, now: Instant) {
         self.service.metrics.observe(tag, requests, &self.tracker, now);
         let elapsed = now.since(self.tracker.arrived);
-        if elapsed >= self.service.host.node.resources.slow_request_threshold() && requests > 0 {
+        if elapsed >= self.service.shared.slow_request_threshold.get() && requests > 0 {
             self.report_slow(tag, requests, elapsed);
         }
     }

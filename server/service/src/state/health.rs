@@ -6,6 +6,7 @@ use proto::kvrpcpb::HealthFeedback;
 use shard::NodeResources;
 
 use crate::TikvService;
+use crate::shared::OverloadGauge;
 use crate::state::admission::SHEDDING_SCORE;
 
 /// The score of a store whose Raft log is stalled.
@@ -15,20 +16,20 @@ const SLOW_DISK_SCORE: u8 = 90;
 
 /// Returns the slow score for store heartbeats, from 1 (healthy) to 100. Load alone stays below the score at which PD
 /// avoids a store: if all stores were overloaded, PD could not replace lost replicas.
-pub fn heartbeat_slow_score(resources: &NodeResources) -> u8 {
+pub fn heartbeat_slow_score(resources: &NodeResources, overload: &OverloadGauge) -> u8 {
     match resources.stalls.load(Ordering::Relaxed) {
         0 if resources.is_log_slow.load(Ordering::Relaxed) => SLOW_DISK_SCORE,
-        0 => resources.overload.score(executor::now()).min(SHEDDING_SCORE - 1),
+        0 => overload.score(executor::now()).min(SHEDDING_SCORE - 1),
         _ => STALLED_SCORE,
     }
 }
 
 /// Returns the slow score for clients. They send replica reads to other stores while it is high.
-fn feedback_slow_score(resources: &NodeResources) -> u8 {
+fn feedback_slow_score(resources: &NodeResources, overload: &OverloadGauge) -> u8 {
     match resources.stalls.load(Ordering::Relaxed) {
         0 if resources.is_log_slow.load(Ordering::Relaxed) => SLOW_DISK_SCORE,
         0 if resources.storage.is_throttled() => SHEDDING_SCORE,
-        0 => resources.overload.score(executor::now()),
+        0 => overload.score(executor::now()),
         _ => STALLED_SCORE,
     }
 }
@@ -39,7 +40,7 @@ impl TikvService {
         HealthFeedback {
             store_id: self.host.node.store.0,
             feedback_seq_no: executor::unix_time().millis(),
-            slow_score: feedback_slow_score(&self.host.node.resources).into(),
+            slow_score: feedback_slow_score(&self.host.node.resources, &self.shared.overload).into(),
         }
     }
 

@@ -28,6 +28,8 @@ use proto::kvrpcpb;
 use proto::rpc::{LocalFuture, Status};
 use shard::{CoreHost, Latches};
 
+use crate::config::ServiceConfig;
+use crate::shared::ServiceResources;
 use crate::state::admission::Admission;
 use crate::state::causal_ts::CausalTsProvider;
 use crate::state::concurrency_manager::ConcurrencyManager;
@@ -65,6 +67,8 @@ pub trait LockResolver {
 /// One core's instance of the `tikvpb.Tikv` service.
 pub struct TikvService {
     pub(crate) host: Rc<CoreHost>,
+    pub(crate) config: ServiceConfig,
+    pub(crate) shared: Arc<ServiceResources>,
     pub(crate) metrics: ServiceMetrics,
     pub(crate) request_stats: RequestStats,
     pub(crate) backup: BackupMetrics,
@@ -85,9 +89,7 @@ pub struct TikvService {
     pub(crate) flashback_closures: RefCell<BTreeMap<(TimeStamp, base::RegionId), TimeStamp>>,
     pub(crate) log_follower: RefCell<Option<std::rc::Weak<dyn log_follower::LogFollower>>>,
     pub(crate) response_quota: ResponseQuota,
-    pub(crate) result_bytes_max: u64,
     pub(crate) key_bytes_max: usize,
-    pub(crate) inline_value_bytes: usize,
     pub(crate) keys_on_core_max: usize,
     pub(crate) request_quota: RequestQuota,
     pub(crate) lock_resolver: OnceCell<Rc<dyn LockResolver>>,
@@ -95,11 +97,18 @@ pub struct TikvService {
 
 impl TikvService {
     /// Creates the service for the core of `host`.
-    pub fn new(host: Rc<CoreHost>, config: &shard::ShardConfig) -> Rc<TikvService> {
+    pub fn new(
+        host: Rc<CoreHost>,
+        config: ServiceConfig,
+        shared: Arc<ServiceResources>,
+        key_bytes_max: usize,
+    ) -> Rc<TikvService> {
         Rc::new(TikvService {
-            admission: Admission::new(host.node.resources.clone()),
+            admission: Admission::new(shared.clone()),
             read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
             host,
+            config,
+            shared,
             metrics: ServiceMetrics::default(),
             request_stats: RequestStats::default(),
             backup: BackupMetrics::default(),
@@ -115,9 +124,7 @@ impl TikvService {
             flashback_closures: RefCell::default(),
             log_follower: RefCell::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
-            result_bytes_max: config.result_bytes_max,
-            key_bytes_max: config.key_bytes_max,
-            inline_value_bytes: config.inline_value_bytes,
+            key_bytes_max,
             // Memory locks outside a batch are removed by key, so their latches must be released without a yield.
             keys_on_core_max: config.keys_on_core_max.clamp(1, shard::LATCHES_PER_SLICE),
             request_quota: RequestQuota::new(config.request_bytes),

@@ -41,7 +41,7 @@ impl Request {
                 .with_locking_txn(message.start_version)
         };
         let may_inline = self.service.host.node.resources.version_gate.may_store(proto::Level::V0_3);
-        let inline_bytes = if may_inline { self.service.inline_value_bytes } else { 0 };
+        let inline_bytes = if may_inline { self.service.config.inline_value_bytes } else { 0 };
         let work = move |reader: &Reader<'_, RegionView>| {
             Ok(command::prewrite(reader, &message)?.with_inline_values(inline_bytes))
         };

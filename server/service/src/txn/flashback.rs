@@ -173,7 +173,7 @@ impl Request {
     ) -> Outcome<()> {
         loop {
             let (shard, read) = self.leader_snapshot_at(context, start_ts.prev()).await?;
-            work = self.run_scan(&read, work.with_slice_bytes(shard.ctx.config.flashback_batch_bytes), 0).await?;
+            work = self.run_scan(&read, work.with_slice_bytes(self.service.config.flashback_batch_bytes), 0).await?;
             let checked = source.check(&read);
             drop(read);
             if checked.is_err() && !shard.ctx.config.is_injected(InjectedBug::GcOvertakesFlashback) {

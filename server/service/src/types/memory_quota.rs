@@ -23,7 +23,7 @@ pub(crate) const COUNTED_MIN: usize = 4 << 10;
 const RESPONSE_WAIT: Duration = Duration::from_secs(5);
 /// How long a request waits for the request quota.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);
-pub(crate) const RESPONSE_BYTES_MAX: u64 = shard::ShardConfig::RESPONSE_BYTES_MAX;
+pub(crate) const RESPONSE_BYTES_MAX: u64 = crate::config::ServiceConfig::RESPONSE_BYTES_MAX;
 
 /// One core's quota for responses.
 pub(crate) struct ResponseQuota {

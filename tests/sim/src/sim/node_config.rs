@@ -103,6 +103,7 @@ fn base_config(prng: &mut Prng) -> NodeConfig {
             message_faults: draw_message_faults(prng),
             ..Default::default()
         },
+        service: Default::default(),
         snapshots: SnapshotConfig::default(),
         log: raftlog::LogConfig {
             segment_bytes: 64 << 10,

@@ -161,6 +161,7 @@ pub(super) fn config(cores: usize) -> NodeConfig {
         api: ApiMode::V1,
         labels: Vec::new(),
         shard: ShardConfig::default(),
+        service: Default::default(),
         snapshots: Default::default(),
         log: raftlog::LogConfig {
             segment_bytes: 64 << 10,

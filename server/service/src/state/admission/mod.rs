@@ -20,8 +20,8 @@ use bytes::Bytes;
 use executor::Class;
 use proto::errorpb;
 use proto::shallow::tag;
-use shard::NodeResources;
 
+use crate::shared::ServiceResources;
 use crate::state::metrics::count;
 use crate::types::header::Header;
 use crate::types::response::{encode_region_error, text_error};
@@ -40,7 +40,7 @@ const REASON: &str = "the estimated wait is too long";
 /// One core's admission control.
 pub(crate) struct Admission {
     controller: Rc<RefCell<Controller>>,
-    resources: Arc<NodeResources>,
+    resources: Arc<ServiceResources>,
     /// The core's total time in tasks at the start of the window.
     busy_nanos: Cell<u64>,
     /// The core's utilization in the previous window.
@@ -79,7 +79,7 @@ pub(crate) fn is_read(tag: u32) -> bool {
 }
 
 impl Admission {
-    pub(crate) fn new(resources: Arc<NodeResources>) -> Admission {
+    pub(crate) fn new(resources: Arc<ServiceResources>) -> Admission {
         Admission {
             controller: Rc::new(RefCell::new(Controller::new(executor::now()))),
             resources,
@@ -146,7 +146,7 @@ impl Admission {
             Lane::Scan => has_jobs(Class::Scan),
             Lane::Write => false,
         };
-        controller.close_window(now, self.resources.overload.target(), is_saturated);
+        controller.close_window(now, self.resources.latency_target.get(), is_saturated);
         self.resources.overload.report(controller.slow_score(), now);
     }
 

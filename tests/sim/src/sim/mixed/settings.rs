@@ -49,7 +49,7 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
         (false, true) => ApiMode::V1Ttl,
         (false, false) => ApiMode::V1,
     };
-    let shard = &mut config.shard;
+    let (shard, service) = (&mut config.shard, &mut config.service);
     shard.versioned_raw_keys = plan.has(Feature::ApiV2);
     shard.halts_on_missed_wakeup = true;
     shard.hibernates = plan.has(Feature::Hibernation);
@@ -77,11 +77,11 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
         shard.gc.poll_interval = Duration::from_millis(pick(prng, [300, 300, 1000, 10_000]));
     }
     shard.maintenance.cold_after = Duration::from_secs(pick(prng, [0, 5, 600, 600]));
-    shard.cdc.interval = Duration::from_millis(pick(prng, [50, 200]));
-    shard.cdc.scans = pick(prng, [1, 6]);
-    shard.cdc.step_bytes = pick(prng, [500, 256 << 10]);
-    shard.log_backup.scans = shard.cdc.scans;
-    shard.log_backup.memory_bytes = pick(prng, [50_000, 512 << 20]);
+    service.cdc.interval = Duration::from_millis(pick(prng, [50, 200]));
+    service.cdc.scans = pick(prng, [1, 6]);
+    service.cdc.step_bytes = pick(prng, [500, 256 << 10]);
+    service.log_backup.scans = service.cdc.scans;
+    service.log_backup.memory_bytes = pick(prng, [50_000, 512 << 20]);
 }
 
 /// Draws slices, batches, caches and rate limits.
@@ -91,7 +91,7 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     (config.listen, config.status_listen, config.pd_options) = (shared.listen, shared.status_listen, shared.pd_options);
     config.region_heartbeat = Duration::from_millis(prng.range(300, 3000));
     config.store_heartbeat = Duration::from_secs(2);
-    let (shard, shared) = (&mut config.shard, shared.shard);
+    let (shard, service, shared) = (&mut config.shard, &mut config.service, shared.shard);
     (shard.tick, shard.raft, shard.gc) = (shared.tick, shared.raft, shared.gc);
     shard.import.inline_bytes = shared.import.inline_bytes;
 
@@ -110,21 +110,21 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.gc.patrol_interval = Duration::from_secs(pick(prng, [5, 900]));
     shard.gc.batch_deletes = pick(prng, [1, 3, 256]);
     shard.migration_chunk_bytes = pick(prng, [500, 256 << 10]);
-    shard.flashback_batch_bytes = pick(prng, [1, 128 << 10]);
+    service.flashback_batch_bytes = pick(prng, [1, 128 << 10]);
     shard.compare.slice_bytes = pick(prng, [500, 1 << 20]);
     shard.compare.bytes_per_second = pick(prng, [0, 50_000]);
     shard.merge_timeout = Duration::from_secs(pick(prng, [2, 30]));
-    shard.backup.piece_bytes = pick(prng, [200, 96 << 20]);
-    shard.backup.default_bytes_per_second = pick(prng, [0, 20_000]);
+    service.backup.piece_bytes = pick(prng, [200, 96 << 20]);
+    service.backup.default_bytes_per_second = pick(prng, [0, 20_000]);
     shard.pessimistic.in_memory = prng.one_in(2);
-    shard.keys_on_core_max = pick(prng, [1, 2, 1024]);
+    service.keys_on_core_max = pick(prng, [1, 2, 1024]);
     shard.log_writes_per_second = pick(prng, [0, 0, 300]);
     shard.slow_log_write = Duration::from_millis(pick(prng, [0, 10]));
     shard.raft_connections = pick(prng, [0, 1]);
     shard.log_latency_window = Duration::from_millis(pick(prng, [100, 1000]));
     shard.sampled_region_bytes = pick(prng, [1000, 64 << 20]);
     shard.background_bytes_per_second = pick(prng, [0, 0, 1 << 20]);
-    shard.inline_value_bytes = pick(prng, [255, 4096, 4096]);
+    service.inline_value_bytes = pick(prng, [255, 4096, 4096]);
     shard.delayed_apply_bytes = pick(prng, [0, 1000, 64 << 10]);
     shard.lock_index_bytes = pick(prng, [500, 1 << 20, 1 << 20]);
 }

@@ -17,9 +17,8 @@ fn simulate(test: impl AsyncFnOnce(Admission) + 'static) {
     sim.start(node, 1, |_| Box::pin(std::future::pending()));
     let run = async move {
         executor::sleep(LATE).await;
-        let resources = NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded(), Default::default());
-        resources.overload.set_target(Duration::from_millis(50));
-        test(Admission::new(resources)).await;
+        let config = crate::config::ServiceConfig { latency_target: Duration::from_millis(50), ..Default::default() };
+        test(Admission::new(ServiceResources::new(&config))).await;
     };
     sim.block_on(node, run, Duration::from_secs(60)).expect("the test finishes");
 }
@@ -70,10 +69,11 @@ fn overload_rejects_new_work_but_lets_transactions_finish() {
         assert_eq!([0, 9].map(|ts| late(tag::PREWRITE, &prewrite(ts).encode_to_vec()).is_some()), [true, false]);
         assert_eq!(offer(&admission, tag::GET, &[], Header::default(), Duration::ZERO), None);
 
+        let node = shard::NodeResources::new(TokenBucket::unbounded(), TokenBucket::unbounded(), Default::default());
         assert_eq!(admission.resources.overload.score(executor::now()), SHEDDING_SCORE);
-        assert_eq!(crate::heartbeat_slow_score(&admission.resources), SHEDDING_SCORE - 1);
+        assert_eq!(crate::heartbeat_slow_score(&node, &admission.resources.overload), SHEDDING_SCORE - 1);
         executor::sleep(Duration::from_secs(2)).await;
-        assert_eq!(crate::heartbeat_slow_score(&admission.resources), 1);
+        assert_eq!(crate::heartbeat_slow_score(&node, &admission.resources.overload), 1);
         assert_eq!(late(tag::GET, &[]), None, "an idle period ends the shedding");
     });
 }

@@ -10,24 +10,13 @@ const SCORE_LIFETIME: Duration = Duration::from_secs(1);
 /// The low bits of a packed report, which hold its score. The other bits hold its expiry.
 const SCORE_MASK: u64 = 0xff;
 
-/// The latency target, and the highest slow score that the cores have recently reported.
+/// The highest slow score that the cores have recently reported.
 #[derive(Debug, Default)]
 pub struct OverloadGauge {
-    target_nanos: AtomicU64,
     report: AtomicU64,
 }
 
 impl OverloadGauge {
-    /// Returns `basalt.latency-target`. Zero disables load shedding.
-    pub fn target(&self) -> Duration {
-        Duration::from_nanos(self.target_nanos.load(Ordering::Relaxed))
-    }
-
-    /// Sets the latency target of all cores.
-    pub fn set_target(&self, target: Duration) {
-        self.target_nanos.store(u64::try_from(target.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-
     /// Reports one core's score, from 1 (no queue) to 100.
     pub fn report(&self, score: u8, now: Instant) {
         if score > 1 && score >= self.score(now) {

@@ -1,0 +1,68 @@
+//! The state that the services of all cores share. It is atomic or published, so no request waits for another core.
+
+mod background_limit;
+mod overload;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use crate::config::ServiceConfig;
+pub use background_limit::BackgroundLimit;
+pub use overload::OverloadGauge;
+
+/// A node's gauges and limits for requests, and the settings that can change at run time.
+pub struct ServiceResources {
+    /// `basalt.latency-target`. Zero disables load shedding.
+    pub latency_target: OnlineDuration,
+    /// `basalt.slow-request-threshold`.
+    pub slow_request_threshold: OnlineDuration,
+    /// `cdc.min-ts-interval`.
+    pub cdc_interval: OnlineDuration,
+    /// `log-backup.max-flush-interval`.
+    pub log_flush_interval: OnlineDuration,
+    /// The load of the cores.
+    pub overload: OverloadGauge,
+    /// The CPU limit for TiDB's background tasks.
+    pub background: Arc<BackgroundLimit>,
+    /// Whether a core holds a response that is too large for its quota.
+    pub(crate) has_oversize_response: AtomicBool,
+}
+
+impl ServiceResources {
+    /// Creates the resources of a node, with the initial settings of `config`.
+    pub fn new(config: &ServiceConfig) -> Arc<ServiceResources> {
+        Arc::new(ServiceResources {
+            latency_target: OnlineDuration::new(config.latency_target),
+            slow_request_threshold: OnlineDuration::new(config.slow_request_threshold),
+            cdc_interval: OnlineDuration::new(config.cdc.interval),
+            log_flush_interval: OnlineDuration::new(config.log_backup.flush_interval),
+            overload: OverloadGauge::default(),
+            background: Arc::default(),
+            has_oversize_response: AtomicBool::new(false),
+        })
+    }
+}
+
+/// A duration that can change at run time.
+pub struct OnlineDuration {
+    nanos: AtomicU64,
+}
+
+impl OnlineDuration {
+    fn new(value: Duration) -> OnlineDuration {
+        let duration = OnlineDuration { nanos: AtomicU64::new(0) };
+        duration.set(value);
+        duration
+    }
+
+    /// Returns the value.
+    pub fn get(&self) -> Duration {
+        Duration::from_nanos(self.nanos.load(Ordering::Relaxed))
+    }
+
+    /// Replaces the value for all cores.
+    pub fn set(&self, value: Duration) {
+        self.nanos.store(u64::try_from(value.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+}
