@@ -43,7 +43,7 @@ pub enum Error {
     )]
     NotShared(String),
 
-    #[error("{0} has no backupmeta: it holds no backup, or an unfinished one")]
+    #[error("{0} has no backupmeta: it holds no backup, an unfinished one, or only a log, which goes after --log")]
     NoManifest(String),
     #[error("failed to decode {0}: the file is damaged, or it is encrypted and needs --encryption-key-file")]
     Undecodable(&'static str),

@@ -26,6 +26,11 @@ impl FromStr for Moment {
 
     fn from_str(text: &str) -> Result<Moment, Self::Err> {
         let text = text.trim();
+        // A moment as it is shown. Its time is cut to milliseconds, so the timestamp counts.
+        let timestamp = text.strip_suffix(')').and_then(|text| text.rsplit_once('(')?.1.parse().ok());
+        if let Some(moment) = timestamp.map(Moment).filter(|moment| moment.to_string() == text) {
+            return Ok(moment);
+        }
         match text.parse() {
             Ok(number) if AMBIGUOUS.contains(&number) => Err(
                 "a timestamp of PD has 18 digits; write Unix seconds like @1896082200, or a time like 2030-01-31T09:30:00Z",
@@ -83,5 +88,12 @@ mod tests {
             assert!(text.parse::<Moment>().is_err(), "{text}");
         }
         assert_eq!(Moment(60_000 << 18).to_string(), "1970-01-01T00:01:00.000Z (15728640000)");
+    }
+
+    #[test]
+    fn a_shown_moment_can_be_pasted_unless_its_parts_disagree() {
+        let moment = Moment((1_896_082_200_000 << 18) + 7);
+        assert_eq!(moment.to_string().parse(), Ok(moment));
+        assert!(moment.to_string().replace("09:30", "09:29").parse::<Moment>().is_err());
     }
 }

@@ -1,6 +1,7 @@
 """A log backup over time: its copies, gaps and credentials, and what holds its checkpoint up."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -52,6 +53,36 @@ def test_a_log_restores_up_to_its_first_missing_file(cluster, key, tmp_path, suf
         assert f"({last}) at the latest" in fails(cluster, *restore(tmp_path, to), "--replace")
     succeeds(cluster, *restore(tmp_path, last), "--replace")
     assert read(cluster, key) == {key: b"1"}
+
+
+def test_a_refusal_names_a_moment_that_restores_despite_flaws_of_both_kinds(cluster, key, tmp_path):
+    write(cluster, {key: b"0"})
+    with logging(cluster, tmp_path):
+        back_up(cluster, tmp_path, key)
+        lost = set()
+        for value, suffix in (b"1", None), (b"2", ".log"), (b"3", ".meta"):
+            listed = set(tmp_path.rglob("*"))
+            write(cluster, {key: value})
+            logged_moment(cluster)
+            lost |= {path for path in set(tmp_path.rglob("*")) - listed if path.suffix == suffix}
+    for path in lost:
+        path.unlink()
+    advice = re.search(r"\((\d+)\) at the latest", fails(cluster, *restore(tmp_path, "latest"), "--replace"))
+    succeeds(cluster, *restore(tmp_path, advice[1]), "--replace")
+    assert read(cluster, key) == {key: b"1"}
+
+
+def test_an_update_says_what_to_do_if_all_files_are_lost(cluster, tmp_path):
+    start_log(cluster, tmp_path)
+    try:
+        (tmp_path / "log").rename(tmp_path / "lost")
+        wait_for("a failure", lambda: status(cluster)["state"] == "failing")
+        # A flush may have been under way.
+        shutil.rmtree(tmp_path / "log", ignore_errors=True)
+        (tmp_path / "log").mkdir()
+        assert "stop --force" in fails(cluster, "backup", "log", "update", "-s", tmp_path / "log")
+    finally:
+        succeeds(cluster, "backup", "log", "stop", "--force")
 
 
 def test_many_gaps_spare_the_keys_between_them_and_show_until_a_backup(cluster, key, tmp_path):

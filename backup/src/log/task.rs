@@ -78,7 +78,13 @@ pub async fn update(cluster: &Cluster, archive: &Archive) -> Result<()> {
     let is_own = |log: Log<'_>| {
         log.index.cluster_id == cluster.pd.cluster_id() && log.index.checkpoint >= task.stored_checkpoint
     };
-    if place != public_url(&archive.backend) || !is_own(Log::open(archive).await?) {
+    let is_same_place = place == public_url(&archive.backend);
+    if is_same_place && !Log::is_in(archive).await? {
+        return Err(Error::Invalid(format!(
+            "{place} has none of the log's files; if they are lost, run `basalt backup log stop --force`, start a new log \
+             and make a full backup"
+        )));
+    } else if !is_same_place || !is_own(Log::open(archive).await?) {
         return Err(Error::Invalid(format!("the log is in {place}, and cannot move to another place or server")));
     }
     archive.storage.put(LOCK_FILE, LOCK_NOTICE.into()).await?;

@@ -131,8 +131,12 @@ impl<'a> Window<'a> {
         progress: &dyn Progress,
     ) -> Result<(Checkpoints, Vec<Obstacle>)> {
         let (log, to, mut applied, mut later) = (self.log, query.to, Checkpoints::default(), Deletes::new());
-        let (names, missing) = log.flushes(self.since, to.max(self.horizon())).await?;
-        log.refuse_flaws(self.horizon(), missing).await?;
+        let (names, mut flaws) = log.flushes(self.since, to.max(self.horizon())).await?;
+        if !flaws.is_empty() {
+            // The error names the last intact moment, which a flaw in an earlier data file can lower.
+            flaws.extend(log.read(&names, query, &mut (), |_| {}, progress).await?);
+        }
+        log.refuse_flaws(self.horizon(), flaws).await?;
         let on_delete = |delete: RangeDelete| match delete.ts {
             ts if ts > to => later.entry(ts).or_default().push(delete),
             ts if ts > self.since => applied.raise(&delete.start, &delete.end, ts),
