@@ -142,6 +142,22 @@ def test_a_restore_does_not_continue_after_the_changes_of_others(cluster, key, t
     assert read(cluster, key) == kept | pairs
 
 
+def test_a_repeated_replacement_does_not_wait_for_a_live_lock(cluster, key, tmp_path):
+    pairs = random_pairs(key, 20, 1 << 20)
+    with logging(cluster, tmp_path):
+        back_up(cluster, tmp_path, key)
+        write(cluster, pairs)
+    command = *restore(tmp_path, "latest"), "--replace"
+    ask(cluster, key, kv.DeleteRangeRequest(start_key=key, end_key=key + b"\xff"))
+    with running(cluster, *command, "--rate-limit=512KiB") as process:
+        wait_for("a replayed key", lambda: read(cluster, key + b"0"))
+        process.send_signal(signal.SIGINT)
+        assert "interrupted" in failure_of(process)
+    assert not ask(cluster, key, prewrite(cluster.timestamps(1), put(key + b"locked"), lock_ttl=3_600_000)).errors
+    succeeds(cluster, *command, "--retry-timeout=1h")
+    assert read(cluster, key) == pairs
+
+
 def test_a_watch_does_not_pass_a_restore_into_its_range(cluster, key, tmp_path):
     def watch(prefix, since, until):
         bounds = prefix.hex(), (prefix + b"z").hex()

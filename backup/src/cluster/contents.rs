@@ -46,6 +46,23 @@ impl Cluster {
         Ok(false)
     }
 
+    /// Returns whether a transaction has a lock in a range of user keys.
+    pub(crate) async fn has_locks(&self, range: &KeyRange) -> Result<bool> {
+        let max_version = self.timestamp().await?;
+        let visit = async |region: &Region, _: &KeyRange| {
+            let (start_key, end_key) = (range.start.clone(), range.end.clone());
+            let request = kv::ScanLockRequest { start_key, end_key, max_version, limit: 1, ..Default::default() };
+            Ok(!self.send(region, &range.start, request).await?.locks.is_empty())
+        };
+        let mut walk = self.walk("look for locks", range.encode());
+        while let Some(is_found) = walk.next(&visit).await? {
+            if is_found {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// The store limits the scan to the region. A key error means a lock, or a record that a raw client has written.
     async fn has_txn_keys(&self, region: &Region, range: &KeyRange, version: u64) -> Attempt<bool> {
         let (start_key, end_key) = (range.start.clone(), range.end.clone());

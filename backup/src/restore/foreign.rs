@@ -5,7 +5,7 @@ use client::{ChangeFeed, Extras, FeedOptions};
 use super::Run;
 use super::placement::Placement;
 use crate::cluster::gc::highest_safe_point;
-use crate::{Mode, Result};
+use crate::{ExistingKeys, Mode, Result};
 
 /// One change suffices.
 const SORT_BYTES: usize = 1 << 20;
@@ -20,6 +20,10 @@ impl Run<'_> {
             return Ok(None);
         }
         for range in placement.targets().flat_map(|target| self.scope.readable_parts(target)) {
+            // A live lock would hold the feed up, and a restore that replaces the range can simply start over.
+            if !is_raw && self.options.existing_keys == ExistingKeys::Replace && self.cluster.has_locks(&range).await? {
+                return Ok(Some(true));
+            }
             let extras = Extras { range_deletes: true, imports: true };
             let options = FeedOptions { range, is_raw, checkpoint: ts, sort_bytes: SORT_BYTES, extras };
             let (mut feed, deadline) =
