@@ -31,13 +31,25 @@ lint_python() {
   fi
 }
 
+# clang-tidy needs minutes for RocksDB's headers, so a file that has passed is checked again only if an input has changed.
 lint_cpp() {
-  local tools manifest rocksdb
+  local tools manifest rocksdb command inputs file passed
   tools=$(python_environment scripts/lint-requirements.txt)
   manifest=$(cargo metadata --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
     grep -o '"manifest_path":"[^"]*/librocksdb-sys-[^"]*' | cut -d'"' -f4)
   rocksdb=$(dirname "$manifest")/rocksdb
-  "$tools/bin/clang-tidy" --quiet "$@" -- -std=c++20 -Wall -Wextra -isystem "$rocksdb/include" -isystem "$rocksdb"
+  command=("$tools/bin/clang-tidy" --quiet -- -std=c++20 -Wall -Wextra -isystem "$rocksdb/include" -isystem "$rocksdb")
+  # The command's paths include the versions of the tool and of RocksDB.
+  inputs=$(
+    echo "${command[*]}" && c++ --version &&
+      git ls-files -z --cached --others --exclude-standard '*.clang-tidy' '*.h' '*.hpp' | xargs -0 sha256sum
+  )
+  mkdir -p "$BASALT_CACHE/clang-tidy"
+  for file; do
+    passed=$BASALT_CACHE/clang-tidy/$(cat - "$file" <<<"$inputs $file" | sha256sum | cut -d' ' -f1)
+    [ -e "$passed" ] || "${command[0]}" "$file" "${command[@]:1}"
+    touch "$passed"
+  done
 }
 
 # Also checks that the console's copy of uPlot is that of the package.
