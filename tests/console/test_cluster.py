@@ -137,14 +137,17 @@ def test_a_running_operator_is_listed(start, console):
 def test_100000_regions_fit_in_a_small_page(start, console):
     regions, hot = 100_000, 75_000
     with start() as (cluster, about):
-        store = cluster.stores[0]
         cluster.http("config", {"max-replicas": 1, "merge-schedule-limit": 0})
+        # The real node reports that it is idle, which would refute the load of a made-up region on it.
+        own = cluster.pd.GetStore(pdpb.GetStoreRequest(header=cluster.header, store_id=cluster.stores[0].id)).store
+        other = metapb.Store(id=3_000_000, address="127.0.0.1:0", version=own.version, git_hash=own.git_hash)
+        assert not cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=other)).header.error.type
 
         def heartbeat(number: int) -> pdpb.RegionHeartbeatRequest:
             def bound(number: int) -> bytes:
                 return encoded(b"user%06d" % number) if 0 < number < regions else b""
 
-            peer = metapb.Peer(id=2_000_000 + number, store_id=store.id)
+            peer = metapb.Peer(id=2_000_000 + number, store_id=other.id if number == hot else own.id)
             region = metapb.Region(id=1_000_000 + number, start_key=bound(number), end_key=bound(number + 1))
             region.region_epoch.version = region.region_epoch.conf_ver = 1000
             region.peers.append(peer)

@@ -55,15 +55,14 @@ pub(crate) async fn sample_requests(leader_state: Rc<LeaderState>) {
 pub(crate) async fn sample_regions(leader_state: Rc<LeaderState>) {
     loop {
         let regions = leader_state.regions.tree().len();
-        let (mut column, hot) = (ColumnBuilder::new(regions), hot_leaders(&leader_state).await);
+        let (mut column, recent) = (ColumnBuilder::new(regions), recent_load(&leader_state).await);
         let mut cursor = Some(bytes::Bytes::new());
         while let Some(from) = cursor {
             cursor = {
                 let (tree, now_s) = (leader_state.regions.tree(), executor::unix_time().seconds());
                 let mut rest = tree.scan(&from, b"");
                 for region in rest.by_ref().take(BATCH) {
-                    let load = hot.get(&region.meta.id).copied().unwrap_or_else(|| reported_load(region, now_s));
-                    column.add(&region.meta.start_key, load);
+                    column.add(&region.meta.start_key, recent.of(region, now_s));
                 }
                 rest.next().map(|region| region.meta.start_key.clone())
             };
@@ -74,18 +73,36 @@ pub(crate) async fn sample_regions(leader_state: Rc<LeaderState>) {
     }
 }
 
-/// Returns the load of the hot regions from the core heartbeats, which are more recent than the region heartbeats.
-async fn hot_leaders(leader_state: &LeaderState) -> BTreeMap<u64, f64> {
+/// The load in the core heartbeats, which are more recent than the region heartbeats.
+#[derive(Default)]
+struct RecentLoad {
+    /// By region.
+    hot: BTreeMap<u64, f64>,
+    /// By store: the load of all its other regions.
+    rest: BTreeMap<u64, f64>,
+}
+
+impl RecentLoad {
+    /// A region heartbeat may report load that ended a minute ago, so its store's present load bounds it.
+    fn of(&self, region: &Region, now_s: u64) -> f64 {
+        let bound = region.leader.and_then(|leader| self.rest.get(&leader.store_id)).unwrap_or(&f64::MAX);
+        self.hot.get(&region.meta.id).copied().unwrap_or_else(|| reported_load(region, now_s).min(*bound))
+    }
+}
+
+async fn recent_load(leader_state: &LeaderState) -> RecentLoad {
     let mut stores = Vec::from_iter(leader_state.scheduler().controller().loads.stores().keys().copied());
     stores.retain(|store| leader_state.history.requests().is_reporting(*store, executor::now()));
-    let mut hot = BTreeMap::new();
+    let mut recent = RecentLoad::default();
     crate::slices::visit_all(stores, |store| {
         if let Some(load) = leader_state.scheduler().controller().loads.stores().get(&store) {
-            hot.extend(load.peers().values().filter(|peer| peer.is_leader).map(|peer| (peer.region, peer.load)));
+            let hot: f64 = load.peers().values().map(|peer| peer.load).sum();
+            recent.rest.insert(store, (load.total() - hot).max(0.0));
+            recent.hot.extend(load.peers().values().filter(|peer| peer.is_leader).map(|peer| (peer.region, peer.load)));
         }
     })
     .await;
-    hot
+    recent
 }
 
 /// Returns the load in a region's last heartbeat, or 0 if the next one is overdue.
@@ -96,4 +113,18 @@ fn reported_load(region: &Region, now_s: u64) -> f64 {
     }
     let bytes = flow.bytes_read as f64 + flow.bytes_written as f64;
     (flow.read_queries as f64 + flow.write_queries as f64 + bytes / BYTES_PER_UNIT) / seconds as f64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_late_region_heartbeat_shows_no_load_on_an_idle_store() {
+        let mut region =
+            Region { leader: Some(proto::metapb::Peer { store_id: 1, ..Default::default() }), ..Region::default() };
+        region.flow.read_queries = 6000;
+        let load = |idle_store| RecentLoad { rest: [(idle_store, 0.0)].into(), ..RecentLoad::default() }.of(&region, 0);
+        assert!(load(1) == 0.0 && load(2) > 0.0);
+    }
 }
