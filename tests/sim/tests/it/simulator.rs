@@ -1,5 +1,6 @@
 //! The simulator in CI: constant windows of seeds, scenarios, and a determinism check.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
@@ -269,15 +270,24 @@ const SCRIPTED_ELSEWHERE: [InjectedBug; 8] = [
     InjectedBug::RepairIgnoresCorruptFollowers,
 ];
 
+/// Each line has an injected bug and a seed that has detected it. That seed is tried first, which only saves time.
+const RECORDED_SEEDS: &str = "tests/it/detecting_seeds.txt";
+
 /// A few seeds must detect each injected bug. `sim --inject-all --count 20` prints the detection rates.
 fn detect_injected_bugs(part: usize) {
+    let recorded = std::fs::read_to_string(RECORDED_SEEDS).expect("the recorded seeds");
+    let recorded: BTreeMap<&str, &str> = recorded.lines().filter_map(|line| line.split_once(' ')).collect();
     let (mut missed, report) = (Vec::new(), std::panic::take_hook());
     // The expected panics would bury the failure.
     std::panic::set_hook(Box::new(|_| {}));
     for bug in InjectedBug::iter().filter(|bug| !SCRIPTED_ELSEWHERE.contains(bug)).skip(part).step_by(3) {
         let detects = injected_bugs::detector(bug, None);
-        match (1..).take(ATTEMPTS).find(|seed| detects(*seed)) {
-            Some(first) => println!("{bug:?} is detected by seed {first}"),
+        let first = recorded.get(&*format!("{bug:?}")).map_or(1, |seed| seed.parse().expect("a seed"));
+        let mut seeds: Vec<u64> = (1..).take(ATTEMPTS).collect();
+        seeds.sort_by_key(|seed| *seed != first);
+        match seeds.into_iter().find(|seed| detects(*seed)) {
+            Some(seed) if seed != first => println!("record in {RECORDED_SEEDS}: {bug:?} {seed}"),
+            Some(_) => {}
             None => missed.push(bug),
         }
     }
