@@ -72,6 +72,38 @@ def test_a_refusal_names_a_moment_that_restores_despite_flaws_of_both_kinds(clus
     assert read(cluster, key) == {key: b"1"}
 
 
+def test_a_copy_restores_a_checkpoint_that_is_published_again_meanwhile(cluster, key, tmp_path):
+    log, copy = tmp_path / "log", tmp_path / "copy"
+    write(cluster, {key: b"0"})
+    with logging(cluster, tmp_path):
+        back_up(cluster, tmp_path, key)
+        start = cluster.timestamps(1)
+        assert not ask(cluster, key, prewrite(start, put(key + b"lock"), lock_ttl=600_000)).errors
+        wait_for("a held checkpoint", lambda: f"transaction {start}" in str(status(cluster)["waits"]))
+        write(cluster, {key: b"1"})
+        later = cluster.timestamps(1)
+        assert not ask(cluster, key, prewrite(later, put(key + b"later"), lock_ttl=600_000)).errors
+        # The next checkpoint gets its file, but no index, so the node repeats it.
+        (index,) = log.rglob("*.index")
+        index.unlink()
+        (index / "obstacle").mkdir(parents=True)
+        assert not ask(cluster, key, commit(start, cluster.timestamps(1), key + b"lock")).HasField("error")
+        wait_for("a failure", lambda: status(cluster)["state"] == "failing")
+        listed = [path for path in log.rglob("*") if path.suffix in (".lock", ".checkpoint", ".index", ".meta", ".log")]
+        write(cluster, {key: b"2"})
+        wait_for("a flush", lambda: len(set(log.rglob("*.meta")) - set(listed)) > 0)
+        write(cluster, {key: b"3"})
+        wait_for("another", lambda: len(set(log.rglob("*.meta")) - set(listed)) > 1)
+        shutil.rmtree(index)
+        wait_for("an index", index.is_file)
+        for path in listed:
+            (copy / path.relative_to(log)).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(path, copy / path.relative_to(log))
+        assert not ask(cluster, key, commit(later, cluster.timestamps(1), key + b"later")).HasField("error")
+    succeeds(cluster, "restore", "-s", tmp_path / "txn", "--log", copy, "--to", "latest", "--replace")
+    assert read(cluster, key) == {key: b"1"}
+
+
 def test_an_update_says_what_to_do_if_all_files_are_lost(cluster, tmp_path):
     start_log(cluster, tmp_path)
     try:

@@ -4,11 +4,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use backup_log::{Checkpoints, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, LOCK_NOTICE, seal};
+use backup_log::{Checkpoints, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, LOCK_NOTICE, seal, unseal};
 use base::{Instant, TimeStamp};
 use bytes::Bytes;
 use client::Attempt;
 use executor::{Class, Notify};
+use external_storage::Storage;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use proto::kvrpcpb::KeyRange;
@@ -27,6 +28,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 const LOCK_RENEWAL: Duration = Duration::from_secs(3600);
 /// For the operations that an absent store has begun at the end of its lease.
 const LEASE_MARGIN: Duration = Duration::from_secs(5);
+/// A checkpoint file has about 40 bytes for each time that a store has started the task.
+const CHECKPOINT_FILE_BYTES_MAX: usize = 1 << 30;
 
 struct Advancer<'a> {
     run: &'a Run<'a>,
@@ -139,7 +142,8 @@ impl Advancer<'_> {
 
     /// Returns a store for which the log waits before it begins.
     ///
-    /// The records are read last. They then count every flush below the checkpoint, and a later gap starts above it.
+    /// The records are read after the checkpoint is raised. They then count every flush below it, and a later gap starts
+    /// above it.
     async fn publish(&self, checkpoint: u64) -> Outcome<Option<u64>> {
         let (run, pd, task) = (self.run, &self.run.client.pd, &self.run.task);
         pd.raise_log_checkpoint(task, None, checkpoint).await?;
@@ -147,6 +151,10 @@ impl Advancer<'_> {
         if records.since == 0 {
             return self.begin_window(&records).await;
         } else if checkpoint < records.since {
+            return Ok(None);
+        }
+        // Another advancer may have published a later checkpoint with fewer flushes, and a copy may lack the others.
+        if pd.log_task().await?.is_none_or(|current| current.checkpoint > checkpoint) {
             return Ok(None);
         }
         let index = Index {
@@ -158,8 +166,8 @@ impl Advancer<'_> {
             backups: Vec::new(),
             ..records
         };
-        let (storage, (path, contents)) = (run.checked_storage().await?, index.checkpoint_file());
-        storage.put(&path, contents).await?;
+        let storage = run.checked_storage().await?;
+        let index = write_checkpoint_file(&storage, index).await?;
         let path = format!("{INDEX_DIR}{}{INDEX_SUFFIX}", run.store());
         storage.put(&path, seal(&path, &index)).await?;
         if Duration::from_millis(TimeStamp(checkpoint.saturating_sub(self.locked_at.get())).millis()) >= LOCK_RENEWAL {
@@ -195,4 +203,18 @@ impl Advancer<'_> {
             && executor::now().since(self.started) > GapSwitch::LEASE + LEASE_MARGIN
             && !matches!(executor::timeout(LEASE_MARGIN, Box::pin(ask())).await, Ok(Ok(())))
     }
+}
+
+/// Keeps the file of an earlier attempt, and returns the index with that file's counts. A copy of the log that has listed
+/// the file may lack the flushes that came later.
+async fn write_checkpoint_file(storage: &Storage, index: Index) -> Outcome<Index> {
+    let (path, contents) = index.checkpoint_file();
+    if storage.put_if_absent(&path, contents.clone()).await? {
+        return Ok(index);
+    }
+    if let Ok(Index { flushes, highest, .. }) = unseal(&path, &storage.get(&path, CHECKPOINT_FILE_BYTES_MAX).await?) {
+        return Ok(Index { flushes, highest, ..index });
+    }
+    storage.put(&path, contents).await?;
+    Ok(index)
 }

@@ -6,11 +6,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ::client::{Change, Client, DeletedRange, Extent, KeyRange, LockPolicy, Region};
-use backup::log::{self, Log};
+use backup::log::{self, Index, Log};
 use backup::{Cause, ExistingKeys, PointInTime};
-use base::Prng;
+use base::{Prng, TimeStamp};
 use bytes::Bytes;
 use external_storage::sim::with_files;
+use prost::Message as _;
 use proto::cdcpb::event::row::OpType;
 use proto::kvrpcpb::ScanLockRequest;
 
@@ -68,7 +69,9 @@ pub(super) fn reader(history: Rc<History>, mut prng: Prng) -> impl Future<Output
     async move {
         let (client, mut commits, mut position, mut end) =
             (Box::pin(change_feeds::connect(&history)).await, Commits::new(), 0, None);
+        let mut published = Published::new().await;
         while end.is_none_or(|end| position < end) {
+            published.check();
             position = Box::pin(read(position, &mut commits)).await.inspect_err(check_failure).unwrap_or(position);
             executor::sleep(POLL_INTERVAL).await;
             if history.feeds.is_ending() {
@@ -87,6 +90,42 @@ pub(super) fn reader(history: Rc<History>, mut prng: Prng) -> impl Future<Output
         ranges
             .into_iter()
             .for_each(|range| history.feeds.deliver(range.clone(), position, changes_in(&commits, &range)));
+    }
+}
+
+/// The checkpoint files as they were first seen.
+struct Published {
+    prefix: String,
+    files: BTreeMap<u64, (Bytes, Index)>,
+}
+
+impl Published {
+    async fn new() -> Published {
+        Published { prefix: format!("{}/", archive(LOCATION).await), files: BTreeMap::new() }
+    }
+
+    /// Returns the new checkpoints. A copy restores a checkpoint only if no later file asks for more flushes.
+    fn check(&mut self) -> Vec<u64> {
+        let parse = |(url, contents): (&String, &Bytes)| {
+            Some((Index::checkpoint_of(url.strip_prefix(&self.prefix)?)?, contents.clone()))
+        };
+        let first = format!("{}{}", self.prefix, Index::checkpoint_path(0));
+        let (found, mut new) = (with_files(|files| files.range(first..).map_while(parse).collect::<Vec<_>>()), vec![]);
+        for (ts, contents) in found {
+            if let Some((known, _)) = self.files.get(&ts) {
+                assert!(*known == contents, "the file of checkpoint {ts} was replaced");
+                continue;
+            }
+            let index = Index::decode(&contents[..]).expect("a checkpoint file is an index");
+            for (_, other) in self.files.values() {
+                let (earlier, later) = if other.checkpoint < ts { (other, &index) } else { (&index, other) };
+                let is_covered = |(writer, count)| later.flushes.get(writer) >= Some(count);
+                assert!(earlier.flushes.iter().all(is_covered), "{earlier:?} counts more flushes than {later:?}");
+            }
+            self.files.insert(ts, (contents, index));
+            new.push(ts);
+        }
+        new
     }
 }
 
@@ -222,6 +261,33 @@ impl Cluster {
         self.block_on(Duration::from_secs(60), async move {
             let now = client.pd.timestamp().await.expect("PD is up");
             while !reaches(now).await {}
+        });
+    }
+
+    /// Raises the global checkpoint, as the advancer on another node does around a change of the first region's leader.
+    ///
+    /// # Panics
+    /// If the advancer publishes an earlier checkpoint afterwards, or none at all.
+    pub fn log_with_a_second_advancer(mut self) {
+        reset_storage(self.seed, StorageFaults::default());
+        self.start_scenario();
+        self.block_on(RECOVERY_LIMIT, start(Duration::from_millis(300)));
+        self.block_on(Duration::from_secs(120), async move {
+            let (client, _) = connect(LOCATION).await.expect("the cluster is up");
+            let task = client.pd.log_task().await.expect("PD is up").expect("the task runs");
+            let mut published = Published::new().await;
+            for _ in 0..10 {
+                // Nothing writes, so any checkpoint is true. This one is ahead of the stores' next reports.
+                let ahead = client.timestamp().await.expect("PD is up") + TimeStamp::from_millis(2000).0;
+                client.pd.raise_log_checkpoint(&task, None, ahead).await.expect("PD is up");
+                // The advancer may be writing a checkpoint that it has already confirmed.
+                executor::sleep(Duration::from_millis(50)).await;
+                published.check();
+                assert!(reaches(ahead).await, "the checkpoint stands still");
+                let new = published.check();
+                assert!(new.iter().all(|ts| *ts >= ahead), "{new:?} are published after {ahead}");
+                executor::sleep(Duration::from_millis(executor::with_rng(|prng| prng.range(2000, 3000)))).await;
+            }
         });
     }
 }

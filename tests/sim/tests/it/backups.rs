@@ -28,3 +28,10 @@ fn a_node_that_is_cut_from_pd_stops_no_log() {
             .log_with_a_leader_cut_from_pd(seed % 2 == 0);
     }
 }
+
+#[test]
+fn an_advancer_publishes_no_checkpoint_that_another_has_passed() {
+    for seed in 0..2 {
+        Cluster::new(seed, Plan { nodes: 3, focus: Focus::FaultFree, ..Plan::default() }).log_with_a_second_advancer();
+    }
+}
