@@ -150,6 +150,7 @@ def test_a_wrong_time_or_a_damaged_file_is_refused_before_any_write(source, clus
         assert "can have only one" in fails(source, "backup", "log", "start", "-s", tmp_path / "second")
         assert "--allow-unlogged" in fails(source, *restore(tmp_path, "latest"), "--allow-non-empty")
     assert "choose an empty place" in fails(source, "backup", "log", "start", "-s", tmp_path / "log")
+    assert "choose an empty place" in fails(source, "backup", "--mode", "txn", "-s", tmp_path / "log", *within(key))
     for to in backup_ts - 1, source.timestamps(1), "2000-01-01T00:00:00Z":
         assert "cannot be restored" in fails(cluster, *restore(tmp_path, to))
     assert "the log starts at" in fails(cluster, *restore(tmp_path, "latest", "early"))

@@ -9,6 +9,7 @@ use proto::backup::BackupMeta;
 
 use super::checkpoint::CHECKPOINT;
 use crate::cluster::unique_id;
+use crate::log::Log;
 use crate::manifest::MANIFEST;
 use crate::{Archive, Error, Result};
 
@@ -21,11 +22,14 @@ pub(super) async fn refuse_finished(archive: &Archive) -> Result<()> {
     if archive.storage.exists(MANIFEST).await? { Err(Error::Finished(archive.to_string())) } else { Ok(()) }
 }
 
-/// Returns whether the place has a lock file. Fails if it has a finished backup, or data files of an unknown one.
+/// Returns whether the place has a lock file. Fails if it has a finished backup, data files of an unknown one, or a log.
 pub(super) async fn is_reserved(archive: &Archive) -> Result<bool> {
     refuse_finished(archive).await?;
     if archive.storage.exists(LOCK).await? {
         return Ok(true);
+    }
+    if Log::is_in(archive).await? {
+        return Err(Error::Invalid(format!("{archive} already holds a log; choose an empty place")));
     }
     // br's raw and transactional backups have no lock file.
     if data_files(archive).await?.is_empty() { Ok(false) } else { Err(unfinished(archive, "of another tool")) }
