@@ -162,8 +162,8 @@ pub(crate) struct PerOperation {
 
 /// How long system calls are counted.
 const CALLS_WINDOW: Duration = Duration::from_millis(200);
-/// The least window of a second attempt, after one in which no request completed.
-const STALL_WINDOW: Duration = Duration::from_secs(1);
+/// How long a window is extended while none of its requests has completed.
+const STALL_MAX: Duration = Duration::from_secs(20);
 
 /// The counters at one end of a measurement window.
 struct Snapshot {
@@ -228,16 +228,13 @@ pub(crate) async fn measure<W: Worker>(
 pub(crate) async fn interval(load: Load, server: &Monitor, window: Duration) -> Result<Case> {
     load.run_during(async |load| {
         executor::sleep(window / 4).await;
-        match observe(load, server, window).await {
-            // A disk stall can last a whole interval, so retry with a longer one.
-            Err(_) if !load.has_failed() => observe(load, server, window.max(STALL_WINDOW)).await,
-            observed => observed,
-        }
+        observe(load, server, window).await
     })
     .await
 }
 
 /// Observes a running load for `window`. Counts every request scheduled in the window, however late it completes.
+/// A stall can outlast a short window, so that ends only after its first response.
 ///
 /// # Errors
 /// Fails if no request completes, or the server has exited.
@@ -251,6 +248,9 @@ pub(crate) async fn observe(load: &Load, server: &Monitor, window: Duration) -> 
     load.recorder.resume();
     for next in empty {
         executor::sleep(window / SLICES).await;
+        if slices.len() + 1 == SLICES as usize && slices.iter().all(|(_, latency)| latency.count() == 0) {
+            load.wait_for_response(STALL_MAX).await;
+        }
         let (now, count, spent) = (executor::now(), load.recorder.operations.get(), server.cpu_nanos());
         let completed = (count - operations) as f64;
         let slice = Slice {
@@ -406,5 +406,17 @@ mod tests {
         };
         let case = sim.block_on(node, watch, Duration::from_secs(10)).expect("no timeout").expect("no worker error");
         assert!(case.latency.max >= 300_000.0 && case.latency.p50 < 2000.0, "{:?}", case.latency);
+    }
+
+    #[test]
+    fn a_window_within_a_stall_ends_after_its_first_response() {
+        let sim = executor::sim::Sim::new(1, Default::default());
+        let node = sim.add_node("generator", [10, 0, 0, 1].into());
+        let watch = async {
+            let load = Load::start(vec![Slow(Duration::from_secs(2))], Pace::Closed);
+            interval(load, &Monitor::default(), Duration::from_millis(80)).await
+        };
+        let case = sim.block_on(node, watch, Duration::from_secs(30)).expect("no timeout").expect("a response");
+        assert!((0.3..0.6).contains(&case.operations_per_second), "{}", case.operations_per_second);
     }
 }

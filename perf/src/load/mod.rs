@@ -167,6 +167,14 @@ impl Load {
         Ok(recorder.pause())
     }
 
+    /// Waits for at most `limit` until the present histogram has a latency, or a worker has failed.
+    pub(crate) async fn wait_for_response(&self, limit: Duration) {
+        let end = executor::now() + limit;
+        while self.recorder.latency.borrow().count() == 0 && !self.has_failed() && executor::now() < end {
+            executor::sleep(Duration::from_millis(1)).await;
+        }
+    }
+
     /// Returns whether a worker has exited, which happens before `stop` only on an error.
     pub(crate) fn has_failed(&self) -> bool {
         self.running.iter().any(Task::is_done)

@@ -13,28 +13,23 @@ fn perf(arguments: &str) -> (String, Value) {
     (String::from_utf8(output.stdout).expect("text"), json.unwrap_or_default())
 }
 
-/// An interval is so short that it could pass without a request on a busy machine.
-mod timed {
-    use super::perf;
-
-    #[test]
-    fn bench_measures_a_node_and_bare_rocksdb() {
-        let (_, run) = perf("bench --quick --only raw,rocks --io epoll --seconds 0.05 --keys 2000 --json run.json");
-        for section in ["cells", "rocks"] {
-            assert!(run[section].as_array().is_some_and(|cases| cases.len() > 3), "{section} in {run}");
-        }
+#[test]
+fn bench_measures_a_node_and_bare_rocksdb() {
+    let (_, run) = perf("bench --quick --only raw,rocks --io epoll --seconds 0.05 --keys 2000 --json run.json");
+    for section in ["cells", "rocks"] {
+        assert!(run[section].as_array().is_some_and(|cases| cases.len() > 3), "{section} in {run}");
     }
+}
 
-    #[test]
-    fn headline_compares_two_builds() {
-        let (_, run) =
-            perf("headline --only hot-get --scale 0.001 --rounds 1 --millis 100 --baseline ./build --json run.json");
-        assert!((0..2).all(|build| run["cases"][0]["rows"][0]["builds"][build][0].as_f64() > Some(0.0)), "{run}");
-    }
+#[test]
+fn headline_compares_two_builds() {
+    let (_, run) =
+        perf("headline --only hot-get --scale 0.001 --rounds 1 --millis 100 --baseline ./build --json run.json");
+    assert!((0..2).all(|build| run["cases"][0]["rows"][0]["builds"][build][0].as_f64() > Some(0.0)), "{run}");
+}
 
-    #[test]
-    fn versus_compares_two_builds() {
-        let (output, _) = perf("versus ./build ./build --paths batched-get --rounds 2 --keys 1000");
-        assert!(output.matches("BatchedGet").count() == 2 && !output.contains("NaN"), "{output}");
-    }
+#[test]
+fn versus_compares_two_builds() {
+    let (output, _) = perf("versus ./build ./build --paths batched-get --rounds 2 --keys 1000");
+    assert!(output.matches("BatchedGet").count() == 2 && !output.contains("NaN"), "{output}");
 }
