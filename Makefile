@@ -165,7 +165,7 @@ headline: build
 
 ## All other benchmarks: WHAT=help lists the cases. Their options go in BENCH_FLAGS.
 measure:
-	@scripts/measure.sh $(or $(WHAT),kills) $(BENCH_FLAGS)
+	@scripts/measure.sh $(or $(WHAT),help) $(BENCH_FLAGS)
 
 # The names that these cases had as targets of their own.
 .PHONY: tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test

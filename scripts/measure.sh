@@ -5,7 +5,6 @@ cd "$(dirname "$0")/.."
 
 # The name, the command, and what it measures.
 cases='
-kills          | cluster kills         | Write outages after NUMBER (30) kills of a leader
 restarts       | cluster restarts      | Write outages in NUMBER (3) rolling restarts
 disk           | cluster disk          | Write outages when a Raft log hangs or fails, in NUMBER (10) rounds
 upgrade        | cluster upgrade       | An upgrade from BASELINE=old/basalt under load, the way back, and the finalization
@@ -75,6 +74,10 @@ with_ycsb() {
   BASALT_YCSB=$directory size "$@"
 }
 
+# `basalt perf bench` times the kills of leaders.
+if [ "${1:-}" = kills ]; then
+  exec make bench BENCH_FLAGS="--only replicas ${NUMBER:+--kills $NUMBER} ${*:2}"
+fi
 if ! read -ra command < <(awk -F ' *[|] ' -v name="${1:-}" 'NF && $1 == name { print $2 }' <<<"$cases"); then
   echo "usage: make measure WHAT=case" >&2
   awk -F '|' '{ print $1 $3 }' <<<"$cases" >&2

@@ -2,8 +2,8 @@
 //! network and the operating system, so a change to the server does not recompile them.
 //!
 //! [`process`] starts a single-node cluster, [`cluster`] a multi-node cluster, and [`pd_cluster`] a group of PD
-//! members. The tests in `tests/it` share [`probe`], [`leader_kills`], [`rolling_restart`] and [`disk_faults`] with the
-//! benchmarks in `examples/measure`.
+//! members. The tests in `tests/it` share [`probe`], [`rolling_restart`] and [`disk_faults`] with the benchmarks in
+//! `examples/measure`.
 //!
 //! `BASALT_TLS=1` runs a suite over mutual TLS (see [`certificates`]). `BASALT_KEEP_LOGS=DIR` copies the logs of each
 //! multi-node cluster to `DIR` when the cluster is dropped.

@@ -18,15 +18,10 @@ use std::time::Duration;
 
 use basalt_wire::cluster::Cluster;
 use basalt_wire::disk_faults::{DiskFault, FaultyCluster};
-use basalt_wire::leader_kills::{CONFIG, kill_repeatedly};
+use basalt_wire::leader_kills::CONFIG;
 use basalt_wire::probe::quantiles;
 use basalt_wire::rolling_restart::restart_one_by_one;
 use common::block_on;
-
-fn kills(count: u32) {
-    let mut cluster = Cluster::replicated(3, 1, CONFIG);
-    block_on(kill_repeatedly(&mut cluster, count));
-}
 
 fn restarts(rounds: u32) {
     let mut cluster = Cluster::replicated(3, 1, CONFIG);
@@ -48,7 +43,6 @@ fn main() {
     let argument = arguments.next();
     let number = argument.as_ref().and_then(|number| number.parse::<u32>().ok());
     match what.as_str() {
-        "kills" => kills(number.unwrap_or(30)),
         "restarts" => restarts(number.unwrap_or(3)),
         "disk" => disk(number.unwrap_or(10)),
         "balance" => balance::run(number.unwrap_or(60)),
@@ -63,9 +57,7 @@ fn main() {
         "distant-cores" => wide_area::distant_cores(),
         "upgrade" if argument.is_some() => upgrade::run(argument.unwrap_or_default().as_ref()),
         _ => {
-            eprintln!(
-                "usage: measure kills|restarts|disk|balance|hotspot|scale|pd-regions|moves|replica-moves [NUMBER]"
-            );
+            eprintln!("usage: measure restarts|disk|balance|hotspot|scale|pd-regions|moves|replica-moves [NUMBER]");
             eprintln!("       measure sites|site-loss|catch-up|distant-cores");
             eprintln!("       measure upgrade OLD_BINARY");
             std::process::exit(2);
