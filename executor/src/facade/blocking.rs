@@ -1,54 +1,87 @@
 //! Runs blocking work on the blocking pool.
+//!
+//! The types of the work and of its result are erased here. The pool's code is then compiled once, and not for each of
+//! several hundred callers.
+
+use std::any::Any;
+
+use futures_util::FutureExt as _;
 
 use crate::backend::sim;
 use crate::pool::Lane;
 use crate::runtime::context;
 use crate::types::{Class, IoKind};
 
+type Output = Box<dyn Any + Send>;
+
+/// Where a job waits for a thread.
+enum Queue {
+    Class(Class),
+    OwnThread,
+    Reads,
+    Scans { due: base::Instant },
+}
+
 /// Runs `work` on a pool thread and waits for its result.
 ///
 /// The work is submitted on the first poll and runs to completion even if the future is dropped. A panic in it aborts
 /// the process. In the simulator it runs on the simulator's thread.
-pub async fn blocking<T: Send + 'static>(class: Class, work: impl FnOnce() -> T + Send + 'static) -> T {
-    if context::backend() == IoKind::Sim {
-        return sim::blocking(class, work).await;
-    }
-    context::current().pool.run(Lane::Class(class), work).await
+pub fn blocking<T: Send + 'static>(class: Class, work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
+    run(Queue::Class(class), work)
 }
 
 /// [`blocking`] for background work that may sleep for long, such as a flush or a compaction under a rate limit. It gets
 /// a thread of its own, so the caller must bound the number of concurrent calls.
-pub async fn blocking_wait<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if context::backend() == IoKind::Sim {
-        return sim::blocking_wait(work).await;
-    }
-    context::current().pool.run_alone(work).await
+pub fn blocking_wait<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
+    run(Queue::OwnThread, work)
 }
 
 /// [`blocking`] for a foreground point read that missed the block cache. While reads are fast, those that are submitted
 /// together run in sequence on one thread, which wakes the core once for all of them. A slow `work` delays the others,
 /// so it must wait for nothing but a few disk reads.
-pub async fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if context::backend() == IoKind::Sim {
-        return sim::blocking(Class::Foreground, work).await;
-    }
-    context::current().pool.run(Lane::Reads, work).await
+pub fn blocking_read<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
+    run(Queue::Reads, work)
 }
 
 /// [`blocking`] in the scan class. Of a core's waiting scans, the one that is `due` first starts first, whether or not
 /// that time has come. If the future is dropped, work that has not started may never run.
-pub async fn blocking_scan<T: Send + 'static>(due: base::Instant, work: impl FnOnce() -> T + Send + 'static) -> T {
+pub fn blocking_scan<T: Send + 'static>(
+    due: base::Instant,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = T> {
+    run(Queue::Scans { due }, work)
+}
+
+fn run<T: Send + 'static>(queue: Queue, work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {
+    run_erased(queue, Box::new(move || Box::new(work()))).map(restore_type)
+}
+
+fn restore_type<T: 'static>(output: Output) -> T {
+    *output.downcast().expect("a job returns its own result")
+}
+
+async fn run_erased(queue: Queue, work: Box<dyn FnOnce() -> Output + Send>) -> Output {
     if context::backend() == IoKind::Sim {
-        return sim::blocking(Class::Scan, work).await;
+        let job = match queue {
+            Queue::Class(class) => sim::blocking(class, work),
+            Queue::OwnThread => sim::blocking_wait(work),
+            Queue::Reads => sim::blocking(Class::Foreground, work),
+            Queue::Scans { .. } => sim::blocking(Class::Scan, work),
+        };
+        return job.await;
     }
-    context::current().pool.run_ranked(due.0, work).await
+    let core = context::current();
+    match queue {
+        Queue::Class(class) => core.pool.run(Lane::Class(class), work).await,
+        Queue::OwnThread => core.pool.run_alone(work).await,
+        Queue::Reads => core.pool.run(Lane::Reads, work).await,
+        Queue::Scans { due } => core.pool.run_ranked(due.0, work).await,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::mpsc::channel;
-
-    use futures_util::FutureExt as _;
 
     use super::*;
 

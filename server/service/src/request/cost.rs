@@ -72,7 +72,7 @@ impl Request {
         let permit = self.oversize.clone();
         let work = move || (work(), permit);
         let ((output, _), cpu) = match class {
-            Class::Scan => Box::pin(self.scan_job(work)).await,
+            Class::Scan => self.scan_job(work).await,
             _ => executor::blocking(class, move || with_cpu_time(work)).await,
         };
         self.tracker.offloaded += cpu;

@@ -33,7 +33,7 @@ use crate::state::tikv_metrics::Failure;
 use crate::types::errors::region_error;
 use crate::types::header::effective_priority;
 use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
-use crate::types::response::{CommandError, ErrorResponse, Outcome, response_too_large};
+use crate::types::response::{CommandError, ErrorResponse, LargeResponse, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
 use crate::types::undetermined;
 use engine::{RegionView, Tier};
@@ -219,23 +219,23 @@ impl Request {
         let expected = self.reservation.bytes().max(self.tracker.bytes);
         RemoteResponse::Bytes(if is_large || self.oversize.is_some() || expected > ENCODED_ON_CORE_MAX {
             let class = if tag == proto::shallow::tag::COPROCESSOR { Class::Scan } else { Class::Foreground };
-            Box::pin(self.encode_large(class, response)).await
+            Box::pin(self.encode_large(class, Box::new(response))).await
         } else {
             service.response_quota.track(response.into_encoded())
         })
     }
 
     /// Measures and encodes a response in the blocking pool.
-    async fn encode_large(&mut self, class: Class, response: impl ErrorResponse) -> Bytes {
-        let measure = move || (response.bytes_to_encode() as u64, response);
+    async fn encode_large(&mut self, class: Class, response: Box<dyn LargeResponse>) -> Bytes {
+        let measure = move || (response.encoded_bytes() as u64, response);
         let (bytes, response) = self.in_pool(Class::Foreground, measure).await;
         let encoded = if bytes > DECODED_ON_CORE_MAX as u64 {
             if self.oversize.is_none() {
                 self.service.response_quota.reserve(&mut self.reservation, bytes);
             }
-            self.in_pool(class, move || response.into_encoded()).await
+            self.in_pool(class, move || response.encode_boxed()).await
         } else {
-            response.into_encoded()
+            response.encode_boxed()
         };
         match self.oversize.take() {
             Some(permit) if bytes > RESPONSE_BYTES_MAX => permit.track(encoded),

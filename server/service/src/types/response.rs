@@ -55,6 +55,23 @@ impl<M: prost::Message> Encode for M {
     }
 }
 
+/// [`Encode`] as a trait object, so that the code for large responses is compiled once for all commands.
+pub(crate) trait LargeResponse: Send {
+    fn encoded_bytes(&self) -> usize;
+
+    fn encode_boxed(self: Box<Self>) -> Vec<u8>;
+}
+
+impl<R: Encode + Send> LargeResponse for R {
+    fn encoded_bytes(&self) -> usize {
+        self.bytes_to_encode()
+    }
+
+    fn encode_boxed(self: Box<Self>) -> Vec<u8> {
+        self.into_encoded()
+    }
+}
+
 /// The response to a scan, which has encoded its pairs as it read them. `R` is the message type.
 pub(crate) struct ScanResponse<R>(Vec<u8>, PhantomData<R>);
 
