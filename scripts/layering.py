@@ -18,6 +18,7 @@ ALLOWED: dict[str, set[str]] = {
     "proto": {"base"},
     "auth": {"base", "proto"},
     "executor": {"base"},
+    "allocator": {"executor"},
     "encryption": {"base", "executor"},
     "net": {"base", "proto", "auth", "executor"},
     "diagnostics": {"base", "proto", "executor"},

@@ -1,6 +1,5 @@
 //! The `basalt` binary. Parses the command line, sets up logging and runs the selected role.
 
-mod allocator;
 mod dev;
 mod pd;
 mod serve;

@@ -41,7 +41,7 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
         ..member.server.clone()
     };
     executor::run_one(args.io, move || async move {
-        executor::spawn_local(Class::Background, crate::allocator::purge());
+        executor::spawn_local(Class::Background, allocator::purge());
         let name = config.name.clone();
         let marked_dir = config.has_peer_urls.then(|| config.data_dir.clone());
         let mut server = pd::PdServer::start(config).await?;

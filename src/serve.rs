@@ -89,7 +89,7 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
         },
         move |core| {
             if core == base::CoreId(0) {
-                executor::spawn_local(executor::Class::Background, crate::allocator::purge());
+                executor::spawn_local(executor::Class::Background, allocator::purge());
             }
             run_core(main_node.clone(), core)
         },

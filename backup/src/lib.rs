@@ -13,6 +13,9 @@
 //! ```
 //!
 //! A *piece* is a key range with the files that hold its data: none, one, or one for each column family.
+//!
+//! The commands that read many rows return boxed futures. An `async fn` would be compiled in its caller's crate, and the
+//! command line is built with less optimization.
 
 mod archive;
 mod cluster;

@@ -10,7 +10,7 @@ use crate::metrics::PdMetrics;
 use crate::storage::{FileJournal, Recovered};
 use base::ClusterId;
 use executor::net::TcpListener;
-use executor::{Class, Task};
+use executor::{Class, LocalFuture, Task};
 use net::{Health, NetMetrics, Router, Server, Serving};
 use pd_core::raft::{MemberRecord, MemberRole, Membership, Node, NodeConfig, PersistentState, Stage};
 use pd_core::state::State;
@@ -47,7 +47,12 @@ impl PdServer {
     /// Reads the journal, binds the port and serves on the current core. Clients can connect once this returns. A sole
     /// voter is the leader by then. Other members may still be electing one or, in a new group, waiting for all initial
     /// members. A member found to have lost its data stops later; see [`PdServer::failed`].
-    pub async fn start(config: PdConfig) -> Result<PdServer, PdError> {
+    pub fn start(config: PdConfig) -> LocalFuture<Result<PdServer, PdError>> {
+        // The box has the member's tasks compiled in this crate, and not in each caller's.
+        Box::pin(PdServer::open_and_serve(config))
+    }
+
+    async fn open_and_serve(config: PdConfig) -> Result<PdServer, PdError> {
         let dir_error = |source| PdError::DataDir { path: config.data_dir.clone(), source };
         executor::fs::create_dir_all(&config.data_dir).await.map_err(dir_error)?;
         let lock = executor::fs::lock_dir(&config.data_dir).await.map_err(dir_error)?;

@@ -32,7 +32,7 @@ pub fn run_backup(args: BackupArgs) -> Result<()> {
         }
         let (options, archive) = (args.options()?, args.storage.open().await?);
         let cluster = args.cluster.connect().await?;
-        let summary = Box::pin(backup::back_up(&cluster, &archive, &options, &display)).await?;
+        let summary = backup::back_up(&cluster, &archive, &options, &display).await?;
         Report::new("backed up", &summary, display.finish()).print(args.storage.json)
     })
 }
@@ -46,7 +46,7 @@ pub fn run_restore(args: RestoreArgs) -> Result<()> {
         let display = Display::new();
         let (options, archive) = (args.options()?, args.storage.open().await?);
         let (point, cluster) = (args.point_in_time(&archive).await?, args.cluster.connect().await?);
-        let summary = Box::pin(backup::restore(&cluster, &archive, point.as_ref(), &options, &display)).await?;
+        let summary = backup::restore(&cluster, &archive, point.as_ref(), &options, &display).await?;
         Report::of_restore(&summary, display.finish()).print(args.storage.json)
     })
 }

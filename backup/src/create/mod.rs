@@ -15,6 +15,7 @@ use proto::backup::{BackupMeta, CompressionType};
 use proto::kvrpcpb::ApiVersion;
 
 use checkpoint::Checkpoint;
+use futures_util::future::LocalBoxFuture;
 
 use crate::cluster::claim::Claim;
 use crate::cluster::gc::{GcHold, GcRequest};
@@ -55,7 +56,16 @@ struct Run<'a> {
 ///
 /// # Errors
 /// See [`Error`]. After any error the place has no `backupmeta` of this run, unless writing that file was the failure.
-pub async fn back_up(
+pub fn back_up<'a>(
+    cluster: &'a Cluster,
+    archive: &'a Archive,
+    options: &'a BackupOptions,
+    progress: &'a dyn Progress,
+) -> LocalBoxFuture<'a, Result<Summary>> {
+    Box::pin(claim_and_run(cluster, archive, options, progress))
+}
+
+async fn claim_and_run(
     cluster: &Cluster,
     archive: &Archive,
     options: &BackupOptions,

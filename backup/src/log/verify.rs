@@ -2,6 +2,7 @@
 
 use backup_log::RangeDelete;
 use client::KeyRange;
+use futures_util::future::LocalBoxFuture;
 
 use super::flushes::DAMAGES_MAX;
 use super::window::Deletes;
@@ -26,7 +27,16 @@ pub struct Coverage {
 ///
 /// # Errors
 /// The log cannot be opened or does not continue the backup. Damaged files are part of the result.
-pub async fn verify(
+pub fn verify<'a>(
+    log: &'a Archive,
+    backup: Option<&'a Archive>,
+    threads: usize,
+    progress: &'a dyn Progress,
+) -> LocalBoxFuture<'a, Result<Coverage>> {
+    Box::pin(find_coverage(log, backup, threads, progress))
+}
+
+async fn find_coverage(
     log: &Archive,
     backup: Option<&Archive>,
     threads: usize,

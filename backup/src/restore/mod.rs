@@ -38,6 +38,7 @@ use serde_json::json;
 pub use changes::PointInTime;
 use changes::{Changes, Continuation};
 use checksum::Comparison;
+use futures_util::future::LocalBoxFuture;
 use period::Periods;
 pub use period::find_restore;
 pub use placement::KeyspaceMatch;
@@ -135,7 +136,17 @@ struct Run<'a> {
 ///
 /// # Errors
 /// See [`Error`]. After [`Error::NotEmpty`], [`Error::NoBase`] and [`Error::Damaged`], this run has ingested nothing.
-pub async fn restore(
+pub fn restore<'a>(
+    cluster: &'a Cluster,
+    archive: &'a Archive,
+    point: Option<&'a PointInTime>,
+    options: &'a RestoreOptions,
+    progress: &'a dyn Progress,
+) -> LocalBoxFuture<'a, Result<RestoreSummary>> {
+    Box::pin(plan_and_run(cluster, archive, point, options, progress))
+}
+
+async fn plan_and_run(
     cluster: &Cluster,
     archive: &Archive,
     point: Option<&PointInTime>,

@@ -37,7 +37,7 @@ pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result
         gc_ttl: GC_TTL,
     };
     let (cluster, archive) = connect(location).await?;
-    Ok(Box::pin(backup::back_up(&cluster, &archive, &options, &Silent)).await?.backup_ts)
+    Ok(backup::back_up(&cluster, &archive, &options, &Silent).await?.backup_ts)
 }
 
 /// Restores all of the backup in `location`. Versioned keys get a timestamp from during the call.
@@ -63,7 +63,7 @@ pub(super) async fn restore_with(
         concurrency: executor::with_rng(|prng| prng.one_in(2)).then_some(1),
     };
     let (cluster, archive) = connect(location).await?;
-    Box::pin(backup::restore(&cluster, &archive, point, &options, &Silent)).await.map(drop)
+    backup::restore(&cluster, &archive, point, &options, &Silent).await.map(drop)
 }
 
 /// Starts a restore, and drops it at a random time, as if its process were killed. It may have finished by then.

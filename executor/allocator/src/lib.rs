@@ -1,4 +1,4 @@
-//! The global allocator.
+//! The global allocator. It has a crate of its own, because that of the binary is built with less optimization.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::time::Duration;
@@ -52,7 +52,7 @@ const PURGE_DELAY_MS: std::ffi::c_long = 10_000;
 ///
 /// mimalloc has no background thread, and purges on whichever thread frees a whole page. That would stop a core for
 /// 10 ms after each flush. An idle node may free no page for a long time, and would keep its peak memory.
-pub(crate) async fn purge() {
+pub async fn purge() {
     // SAFETY: this stores one word, and other threads work with its old value and with its new one.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
     loop {
