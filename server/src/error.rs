@@ -1,6 +1,6 @@
 //! The errors that stop a node from starting.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use pd_client::PdClientError;
 
@@ -19,6 +19,8 @@ pub enum NodeError {
     Keys(#[from] encryption::KeyError),
     #[error("{what}: {source}")]
     Io { what: String, source: std::io::Error },
+    #[error("failed to lock the data directory {}: another process uses it; stop that, and wait until it has exited", .0.display())]
+    InUse(PathBuf),
     #[error("failed to reach PD: {0}")]
     Pd(String),
     #[error("PD rejected this node: {0}")]
@@ -66,6 +68,13 @@ pub enum NodeError {
 impl From<shard::OpenError> for NodeError {
     fn from(error: shard::OpenError) -> NodeError {
         NodeError::Open(error)
+    }
+}
+
+pub(crate) fn lock_error(data_dir: &Path, source: std::io::Error) -> NodeError {
+    match source.kind() {
+        std::io::ErrorKind::WouldBlock => NodeError::InUse(data_dir.into()),
+        _ => NodeError::Io { what: format!("failed to lock the data directory {}", data_dir.display()), source },
     }
 }
 

@@ -11,6 +11,7 @@ use proto::metapb;
 use raftlog::LogConfig;
 use shard::{CorruptionReport, OpenError, RepairContext, inspect_corruption};
 
+use crate::error::lock_error;
 use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
 /// Checks every shard in `data_dir` for log corruption. Passing `accept` also accepts the data loss: single-replica
@@ -66,13 +67,10 @@ pub(crate) async fn lock_stopped_node(
     source: &Arc<dyn EngineSource>,
     log: &LogConfig,
 ) -> Result<(NodeIdent, executor::fs::DirLock), NodeError> {
-    let io = |what: &str| {
-        let what = format!("{what} {}", data_dir.display());
-        move |source| NodeError::Io { what, source }
-    };
-    let not_found = || io("found no node.json in")(std::io::ErrorKind::NotFound.into());
+    let what = format!("found no node.json in {}", data_dir.display());
+    let not_found = || NodeError::Io { what, source: std::io::ErrorKind::NotFound.into() };
     let ident = NodeIdent::load(data_dir).await?.ok_or_else(not_found)?;
-    let lock = executor::fs::lock_dir(data_dir).await.map_err(io("failed to lock the data directory"))?;
+    let lock = executor::fs::lock_dir(data_dir).await.map_err(|error| lock_error(data_dir, error))?;
     crate::encryption::load_keys(data_dir, &log.encryption).await?;
     crate::inventory::check_shards(data_dir, &ident, source).await?;
     Ok((ident, lock))

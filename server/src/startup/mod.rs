@@ -27,7 +27,7 @@ use crate::config::ANNOUNCED_VERSION;
 use crate::coordinator::pd_stream::listen_to_pd;
 use crate::coordinator::region_reports::report_splits;
 use crate::coordinator::{Coordinator, addresses, balance};
-use crate::error::pd_error;
+use crate::error::{lock_error, pd_error};
 use crate::ident::identify;
 use crate::inventory::Inventory;
 use crate::node::{FromCore, ToCore};
@@ -72,7 +72,12 @@ async fn serve(
     };
     executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
     // Two processes sharing a data directory would be two stores with the same id.
-    let _lock = executor::fs::lock_dir(data_dir).await.map_err(io("lock"))?;
+    let lock = executor::fs::lock_dir(data_dir).await.map_err(|error| lock_error(data_dir, error))?;
+    // The cores write to their shards after this function has returned, so only the end of the process may release the
+    // lock. A simulated node has no process of its own.
+    if executor::io_kind() != executor::IoKind::Sim {
+        std::mem::forget(lock);
+    }
     crate::encryption::load_keys(data_dir, node.config.encryption()).await?;
     crate::drain::resume_removal(node).await?;
     let mut inventory = Inventory::take(node).await?;
