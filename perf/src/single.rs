@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
 use executor::{IoChoice, run_one};
+use futures_util::future::{Either, select};
 use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
 use crate::bench;
@@ -22,6 +23,8 @@ use crate::workload::driver::{Driver, Workload};
 
 /// Bounds the search for keys of the other kind.
 const PROBED_REGIONS: usize = 64;
+/// Outlasts an election in TiKV.
+const STALL_MAX: Duration = Duration::from_secs(20);
 
 /// Arguments of `basalt perf run`.
 #[derive(clap::Args)]
@@ -90,6 +93,15 @@ async fn measure(args: &RunArgs, security: net::TlsConfig) -> Result<Case> {
     let tls = security.load()?;
     let client = Tikv::connect(&args.pd, tls.clone(), args.connections.into()).await;
     let client = Rc::new(client.with_context(|| format!("failed to connect to PD at {}", args.pd.join(",")))?);
+    match select(Box::pin(load_and_observe(args, client.clone(), tls)), Box::pin(client.watch_for_stall(STALL_MAX)))
+        .await
+    {
+        Either::Left((case, _)) => case,
+        Either::Right((stall, _)) => Err(stall),
+    }
+}
+
+async fn load_and_observe(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Result<Case> {
     ensure!(
         !(args.workload.is_raw() && client.has_tidb().await?),
         "TiDB uses this cluster, so raw keys must not be written to it; choose a transactional workload"

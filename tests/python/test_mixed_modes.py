@@ -22,6 +22,7 @@ def test_perf_refuses_the_other_kind_of_keys_and_ctl_warns(tmp_path, order):
         ctl, other = Ctl(about["pd"], *flags), Ctl(about["pd"], *other_flags)
         ctl("split", "m")
         assert [ctl.run("put", key, "long" * 5000).stderr for key in "yz"] == ["", ""]
-        assert "without --no-load" in perf_error(workload, "--no-load")
+        for reads in workload, workload.replace("get", "scan"):
+            assert "without --no-load" in perf_error(reads, "--no-load")
         assert "must not be mixed" in perf_error(other_workload)
         assert "must not be mixed" in other.run("put", "a", "1").stderr

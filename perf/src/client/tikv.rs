@@ -4,7 +4,7 @@
 //! The client is kept minimal to use little CPU. It retries only region errors; any other error stops the load.
 
 use std::borrow::Cow;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::SocketAddr;
@@ -160,6 +160,8 @@ pub(crate) struct Tikv {
     connecting: Mutex<()>,
     /// The region cache, keyed by start key.
     regions: RefCell<BTreeMap<Vec<u8>, Rc<CachedRegion>>>,
+    /// How many requests have been routed, and the store of the last one.
+    routed: Cell<(u64, u64)>,
 }
 
 impl Tikv {
@@ -177,7 +179,7 @@ impl Tikv {
 
     fn new(pd: PdClient, tls: Option<net::Tls>, connections: usize) -> Tikv {
         let (stores, regions) = (RefCell::default(), RefCell::default());
-        Tikv { pd, tls, connections, stores, connecting: Mutex::new(()), regions }
+        Tikv { pd, tls, connections, stores, connecting: Mutex::new(()), regions, routed: Cell::default() }
     }
 
     /// Returns a new timestamp. Concurrent callers share one TSO request.
@@ -224,6 +226,20 @@ impl Tikv {
     pub(crate) async fn check_raw_writes(&self) -> Result<()> {
         let stores = self.pd.stores().await.context("failed to list the stores")?;
         pd_client::tikv_stores::check_raw_writes(&stores, self.tls.as_ref()).await.map_err(anyhow::Error::msg)
+    }
+
+    /// Returns an error once no request has been sent for `limit`, because all wait for responses. Requests have no
+    /// timeouts of their own, which would cost the generator CPU time.
+    pub(crate) async fn watch_for_stall(&self, limit: Duration) -> anyhow::Error {
+        let (mut seen, mut since) = (self.routed.get(), executor::now());
+        while seen.0 == 0 || executor::now().since(since) < limit {
+            executor::sleep(limit / 20).await;
+            if self.routed.get() != seen {
+                (seen, since) = (self.routed.get(), executor::now());
+            }
+        }
+        let (seconds, store) = (limit.as_secs(), seen.1);
+        anyhow!("no response has come for {seconds} s; the last request went to store {store}; see `basalt ctl health`")
     }
 
     /// Drops the cached region of `key` and the connections to its store. A load that continues after an error must
@@ -370,12 +386,15 @@ impl Tikv {
     }
 
     async fn locate(&self, key: &[u8]) -> Result<Rc<CachedRegion>> {
+        let count = |store| self.routed.set((self.routed.get().0 + 1, store));
         if let Some(cached) = self.cached_region(key) {
+            count(cached.store_id);
             return Ok(cached);
         }
         for _ in 0..ATTEMPTS {
             let found = self.pd.region(Bytes::copy_from_slice(key)).await?;
             if let Some((region, Some(leader))) = found {
+                count(leader.store_id);
                 let connections = self.store(leader.store_id).await?;
                 let context = Context {
                     region_id: region.id,

@@ -8,7 +8,7 @@ use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawDeleteRequest, RawScanReques
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::{Completion, Worker};
-use crate::workload::data::{RAW, VALUE_BYTES, key, scan_range};
+use crate::workload::data::{RAW, VALUE_BYTES, scan_range};
 use crate::workload::{Session, raw, scan_across_regions};
 
 /// Keys per batch request, and rows per scan.
@@ -88,10 +88,9 @@ async fn batch_put(session: &mut Session) -> Result<()> {
 
 async fn scan(session: &mut Session) -> Result<()> {
     let rows = scan_range(&mut session.prng, session.keys, CALL_KEYS as u64);
-    scan_across_regions(rows, async |first, limit| {
-        let key = key(RAW, first);
+    scan_across_regions(RAW, rows, async |key, limit| {
         let request = RawScanRequest { start_key: key.clone(), limit, ..Default::default() };
-        Ok(session.send(&key, request).await?.kvs.len())
+        Ok(session.send(&key, request).await?.kvs)
     })
     .await
 }

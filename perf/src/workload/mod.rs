@@ -15,6 +15,7 @@ use std::rc::Rc;
 use anyhow::{Result, ensure};
 use base::Prng;
 use bytes::Bytes;
+use proto::kvrpcpb::KvPair;
 
 use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::workload::data::Values;
@@ -72,13 +73,18 @@ impl Session {
     }
 }
 
-/// Scans the keys with the numbers `rows`, continuing where a region ends. `scan` sends one request, given the first
-/// number and the limit, and returns the number of rows.
-async fn scan_across_regions(mut rows: Range<u64>, scan: impl AsyncFn(u64, u32) -> Result<usize>) -> Result<()> {
+/// Scans the keys of `prefix` with the numbers `rows`, continuing where a region ends. `scan` sends one request, given the
+/// first key and the limit.
+async fn scan_across_regions(
+    prefix: &[u8; 8],
+    mut rows: Range<u64>,
+    scan: impl AsyncFn(Bytes, u32) -> Result<Vec<KvPair>>,
+) -> Result<()> {
     while !rows.is_empty() {
-        let found = scan(rows.start, u32::try_from(rows.end - rows.start)?).await?;
-        ensure!(found > 0, MISSING_KEY);
-        rows.start += found as u64;
+        let pairs = scan(data::key(prefix, rows.start), u32::try_from(rows.end - rows.start)?).await?;
+        rows.start += pairs.len() as u64;
+        // A scan that misses a key ends at a later one.
+        ensure!(pairs.last().is_some_and(|last| last.key == data::key(prefix, rows.start - 1)), MISSING_KEY);
     }
     Ok(())
 }

@@ -139,13 +139,12 @@ impl TxnWorker {
 
     async fn scan(&mut self) -> Result<Completion> {
         let rows = scan_range(&mut self.session.prng, self.session.keys, SCAN_ROWS.into());
-        scan_across_regions(rows, async |first, limit| {
-            let key = key(REGION_A, first);
+        scan_across_regions(REGION_A, rows, async |key, limit| {
             let request = ScanRequest { start_key: key.clone(), limit, version: self.snapshot, ..Default::default() };
             let response = self.send(&key, request).await?;
             let is_valid = response.error.is_none() && response.pairs.iter().all(|pair| pair.error.is_none());
             ensure!(is_valid, "unexpected scan response: {response:?}");
-            Ok(response.pairs.len())
+            Ok(response.pairs)
         })
         .await?;
         Ok(Completion::now(1))
