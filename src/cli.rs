@@ -44,7 +44,7 @@ pub enum Command {
 /// The arguments of `basalt dev`.
 #[derive(clap::Args)]
 pub struct DevArgs {
-    /// Number of nodes. Defaults to the number in the data directory, or to 1.
+    /// Number of nodes. By default, those in the data directory start, or one new node.
     #[arg(long)]
     pub nodes: Option<usize>,
     /// Number of PD members, from 1 to 9. They listen on consecutive ports, starting at --pd-port. Defaults to the number

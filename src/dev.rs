@@ -1,6 +1,8 @@
 //! `basalt dev`: runs a local cluster. It starts `basalt pd` and `basalt serve` as child processes, which exit when it
 //! exits, even if it is killed.
 
+mod leftovers;
+mod messages;
 mod replicas;
 mod size;
 
@@ -13,8 +15,10 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use basalt::cert::{self, Directory};
 use basalt::cli::DevArgs;
 use basalt::config::{Config, MEMORY_LIMIT_VARIABLE, Machine, Role, refuse_foreign_data};
+use futures_util::FutureExt as _;
 use serde_json::Value;
 
+use messages::Messages;
 use size::{Size, member_name, node_name};
 
 /// Time for a child to become ready. Replaying a large Raft log takes seconds.
@@ -45,7 +49,7 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     if let Some(dir) = &args.certs {
         use_certificates(dir, &mut config)?;
     }
-    let size = Size::of(&args);
+    let size = Size::of(&args)?;
     if args.pd_port.checked_add(size.pds.saturating_sub(1)).is_none() {
         bail!("--pd-port {} leaves too few ports for --pds {}; use a lower port", args.pd_port, size.pds);
     }
@@ -54,19 +58,23 @@ pub(crate) fn run(args: DevArgs) -> Result<()> {
     }
     std::fs::create_dir_all(&args.data_dir)
         .with_context(|| format!("failed to create the data directory {}", args.data_dir.display()))?;
+    let _lock = leftovers::lock(&args.data_dir)?;
     executor::run_one(executor::IoChoice::Epoll, move || async move {
-        let mut children = Vec::new();
-        let result = match start(&args, size, &config, &mut children).await {
-            Ok(ready) => {
-                // Install the signal handlers first: the parent process may send SIGTERM right after this output.
-                drop(executor::shutdown_signal());
-                println!("{ready}");
-                print_hints(&ready, &args, &config);
-                supervise(&mut children).await
-            }
-            Err(error) => Err(error),
+        let (mut children, messages) = (Vec::new(), Messages::start());
+        let started = futures_util::select_biased! {
+            () = executor::shutdown_signal().fuse() => None,
+            ready = Box::pin(start(&args, &size, &config, &mut children)).fuse() => Some(ready),
         };
-        stop(&mut children).await;
+        let result = match started {
+            Some(Ok(ready)) => {
+                basalt::launch::print_ready(&ready);
+                messages.print(&messages::hints(&ready, &size.nodes, &args, &config));
+                supervise(&mut children, &messages).await
+            }
+            Some(Err(error)) => Err(error),
+            None => Ok(()),
+        };
+        stop(&mut children, &messages).await;
         result
     })
 }
@@ -83,20 +91,22 @@ fn use_certificates(dir: &Path, config: &mut Config) -> Result<()> {
     Ok(())
 }
 
-async fn start(args: &DevArgs, size: Size, config: &Config, children: &mut Vec<Process>) -> Result<Value> {
+async fn start(args: &DevArgs, size: &Size, config: &Config, children: &mut Vec<Process>) -> Result<Value> {
     let binary = std::env::current_exe()?;
     let data_dir = std::path::absolute(&args.data_dir)?;
+    leftovers::wait_for_exits(&data_dir, size, STOP_TIMEOUT).await;
     let pds = start_pds(args, size, config, &binary, &data_dir, children).await?;
     let address = |pd: &Value| pd["address"].as_str().map(str::to_owned);
     let addresses: Option<Vec<String>> = pds.iter().map(address).collect();
     let pd_address = addresses.context("the ready line of PD has no address")?.join(",");
     // The file makes the next start wait too, if this one is interrupted.
     let unreplicated = data_dir.join("unreplicated");
-    if size.stored_nodes < replicas::VOTERS && size.nodes >= replicas::VOTERS {
+    if size.stored_nodes < replicas::VOTERS && size.nodes.len() >= replicas::VOTERS {
         std::fs::write(&unreplicated, "").with_context(|| format!("failed to create {}", unreplicated.display()))?;
     }
     let mut nodes = Vec::new();
-    for number in 1..=size.nodes {
+    let count = size.nodes.len();
+    for &number in &size.nodes {
         let mut command = node_command(args, size, &binary, &data_dir, number, &pd_address);
         if args.cores.is_none() {
             command.envs(small_disk_variables(config));
@@ -105,33 +115,34 @@ async fn start(args: &DevArgs, size: Size, config: &Config, children: &mut Vec<P
             let paths = [("CA", &config.ca_path), ("CERT", &config.cert_path), ("KEY", &config.key_path)];
             command.envs(paths.map(|(name, path)| (format!("BASALT_SECURITY__{name}_PATH"), path)));
         }
-        if let Some(name) = config.log_filename.file_name().filter(|_| size.nodes > 1) {
+        if let Some(name) = config.log_filename.file_name().filter(|_| count > 1) {
             // Each node rotates its own file.
             command
                 .arg("--log-file")
                 .arg(config.log_filename.with_file_name(format!("node-{number}-{}", name.display())));
         }
-        if size.nodes > 1 && config.memory_limit.is_none() {
+        if count > 1 && config.memory_limit.is_none() {
             // The nodes share one machine's memory.
-            let mib = (Machine::detect().default_budget_bytes() / size.nodes as u64) >> 20;
+            let mib = (Machine::detect().default_budget_bytes() / count as u64) >> 20;
             command.env(MEMORY_LIMIT_VARIABLE, format!("{}MiB", mib.max(1)));
         }
-        nodes.push(launch(format!("node {number}"), command, size.nodes > 1, children).await?);
+        nodes.push(launch(format!("node {number}"), command, count > 1, children).await?);
     }
-    if unreplicated.exists() && size.nodes >= replicas::VOTERS {
+    if count > 0 {
+        replicas::warn_of_absent_stores(&pd_address, config, &nodes).await;
+    }
+    if unreplicated.exists() && count >= replicas::VOTERS {
         replicas::wait(&pd_address, config).await;
         drop(std::fs::remove_file(unreplicated));
     }
     let first = &pds[0];
-    Ok(serde_json::json!({
-        "ready": { "pd": first["address"], "pd_pid": first["pid"], "pds": pds, "nodes": nodes },
-    }))
+    Ok(serde_json::json!({ "pd": first["address"], "pd_pid": first["pid"], "pds": pds, "nodes": nodes }))
 }
 
 /// Starts the PD members and returns their ready lines.
 async fn start_pds(
     args: &DevArgs,
-    size: Size,
+    size: &Size,
     config: &Config,
     binary: &Path,
     data_dir: &Path,
@@ -140,6 +151,11 @@ async fn start_pds(
     let mut ports = vec![args.pd_port];
     while ports.len() < usize::from(size.pds) {
         ports.push(if args.pd_port == 0 { 0 } else { args.pd_port + ports.len() as u16 });
+    }
+    for port in ports.iter().filter(|port| **port != 0) {
+        let listener = executor::net::TcpListener::bind(([127, 0, 0, 1], *port).into()).await;
+        let is_in_use = listener.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse);
+        ensure!(!is_in_use, "port {port} is in use; stop the other cluster, or set --pd-port (PD_PORT of `make run`)");
     }
     if ports.len() > 1 && args.pd_port == 0 {
         // The members must know each other's ports before they start.
@@ -180,7 +196,7 @@ fn small_disk_variables(config: &Config) -> impl Iterator<Item = (&'static str, 
     [reserve, segment, retention].into_iter().flatten()
 }
 
-fn node_command(args: &DevArgs, size: Size, binary: &Path, data_dir: &Path, number: usize, pd: &str) -> Command {
+fn node_command(args: &DevArgs, size: &Size, binary: &Path, data_dir: &Path, number: usize, pd: &str) -> Command {
     let cores = args.cores.unwrap_or_else(|| executor::usable_cpus().min(SMALL_CORES_MAX));
     let mut command = Command::new(binary);
     command
@@ -196,7 +212,7 @@ fn node_command(args: &DevArgs, size: Size, binary: &Path, data_dir: &Path, numb
     if args.allow_buffered {
         command.arg("--allow-buffered");
     }
-    if size.nodes > 1 {
+    if size.nodes.len() > 1 {
         // Pinned nodes on one machine would all choose the same CPUs.
         command.arg("--no-pin");
     }
@@ -221,8 +237,7 @@ async fn launch(name: String, mut command: Command, is_redundant: bool, children
 }
 
 /// Waits for a shutdown signal. Returns an error if the last node or the last PD member exits.
-async fn supervise(children: &mut Vec<Process>) -> Result<()> {
-    use futures_util::FutureExt as _;
+async fn supervise(children: &mut Vec<Process>, messages: &Messages) -> Result<()> {
     loop {
         futures_util::select_biased! {
             () = executor::shutdown_signal().fuse() => return Ok(()),
@@ -240,19 +255,19 @@ async fn supervise(children: &mut Vec<Process>) -> Result<()> {
             if !exited.is_redundant || remaining == 0 {
                 bail!("{} exited: {status}", exited.name);
             }
-            eprintln!("{} exited: {status}; continuing with the remaining {remaining}", exited.name);
+            messages.print(&format!("{} exited: {status}; continuing with the remaining {remaining}", exited.name));
         }
     }
 }
 
 /// Stops the nodes before PD, because a stopping node still sends requests to PD.
-async fn stop(children: &mut [Process]) {
+async fn stop(children: &mut [Process], messages: &Messages) {
     for process in children.iter_mut().rev() {
         executor::terminate(process.child.id());
         let mut waited = Duration::ZERO;
         while matches!(process.child.try_wait(), Ok(None)) {
             if waited >= STOP_TIMEOUT {
-                tracing::warn!(name = process.name, "killing a child process that did not stop in time");
+                messages.print(&format!("killing {}, which did not stop in time", process.name));
                 // The child may have just exited.
                 drop(process.child.kill());
                 drop(process.child.wait());
@@ -262,23 +277,4 @@ async fn stop(children: &mut [Process]) {
             waited += Duration::from_millis(10);
         }
     }
-}
-
-fn print_hints(ready: &Value, args: &DevArgs, config: &Config) {
-    let ready = &ready["ready"];
-    let pd = ready["pd"].as_str().unwrap_or_default();
-    eprintln!("placement driver  {pd}");
-    let scheme = if config.tls().flags().is_empty() { "http" } else { "https" };
-    eprintln!("console           {scheme}://{}/console", pd.split(',').next().unwrap_or(pd));
-    for node in ready["nodes"].as_array().into_iter().flatten() {
-        let text = |key: &str| node[key].as_str().unwrap_or_default().to_string();
-        eprintln!("node {:<13}{}   status page {}", node["store_id"].to_string(), text("address"), text("status"));
-    }
-    let size = if args.cores.is_none() { " (small nodes; for benchmarks, set --cores)" } else { "" };
-    eprintln!("data              {}{size}", args.data_dir.display());
-    let binary = std::env::current_exe().map_or_else(|_| "basalt".into(), |path| path.display().to_string());
-    let flags = args.certs.clone().map_or_else(|| config.tls(), |dir| Directory(dir).tls(cert::ADMIN)).flags();
-    let flags: String = flags.iter().map(|flag| format!(" {}", flag.to_string_lossy())).collect();
-    let ctl = format!("{binary} ctl --pd {pd}{flags}");
-    eprintln!("try               {ctl} put hello world && {ctl} get hello");
 }

@@ -68,6 +68,13 @@ pub fn print_version() -> Result<()> {
     print(&format!("basalt {}\nRelease Version: {}", env!("CARGO_PKG_VERSION"), pd::ANNOUNCED_VERSION))
 }
 
+/// Prints the line that tells a supervisor how to reach the server. The server goes on if nobody can read it.
+pub fn print_ready(description: &serde_json::Value) {
+    if let Err(error) = print(&serde_json::json!({ "ready": description }).to_string()) {
+        tracing::warn!("{error:#}");
+    }
+}
+
 /// Prints a line on standard output. A reader that has gone away is not an error.
 pub fn print(text: &str) -> Result<()> {
     match writeln!(std::io::stdout(), "{}", text.trim_end()) {

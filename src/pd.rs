@@ -44,18 +44,17 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
         executor::spawn_local(Class::Background, allocator::purge());
         let name = config.name.clone();
         let marked_dir = config.has_peer_urls.then(|| config.data_dir.clone());
-        let mut server = pd::PdServer::start(config).await?;
+        let mut server = pd::PdServer::start(config).await.map_err(explain_lock)?;
         if let Some(data_dir) = marked_dir {
             executor::spawn_local(Class::Background, mark_as_member(data_dir));
         }
-        let line = serde_json::json!({ "ready": {
+        basalt::launch::print_ready(&serde_json::json!({
             "name": name,
             "address": server.addr().to_string(),
             "cluster_id": server.cluster_id().0,
             "pid": std::process::id(),
             "io": executor::describe_io(),
-        }});
-        println!("{line}");
+        }));
         let failure = futures_util::select_biased! {
             () = executor::shutdown_signal().fuse() => None,
             error = server.failed().fuse() => Some(error),
@@ -65,6 +64,15 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
             None => Ok(server.stop().await?),
         }
     })
+}
+
+fn explain_lock(error: pd::PdError) -> anyhow::Error {
+    match error {
+        pd::PdError::DataDir { path, source } if source.kind() == std::io::ErrorKind::WouldBlock => {
+            server::NodeError::InUse(path).into()
+        }
+        error => error.into(),
+    }
 }
 
 /// Creates an empty `member/wal`, by which the start script of TiDB Operator tells a restart from a first start. A

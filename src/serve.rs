@@ -109,5 +109,5 @@ fn print_ready(ready: NodeReady) {
     if let Some(fault) = executor::LogFault::injected() {
         line["injected_fault"] = fault.into();
     }
-    println!("{}", serde_json::json!({ "ready": line }));
+    basalt::launch::print_ready(&line);
 }

@@ -1,4 +1,4 @@
-//! Waits until a new local cluster can survive the loss of a node.
+//! Checks that a local cluster can survive the loss of a node.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 use basalt::config::Config;
 use bytes::Bytes;
 use pd_client::PdClient;
-use proto::metapb::{PeerRole, Region};
+use proto::metapb::{PeerRole, Region, StoreState};
 
 /// The default of PD's `max-replicas`.
 pub(super) const VOTERS: usize = 3;
@@ -22,9 +22,28 @@ pub(super) async fn wait(pd_addresses: &str, config: &Config) {
     }
 }
 
-async fn poll(pd_addresses: &str, config: &Config) -> Result<()> {
+/// Names the stores that PD counts on, and that are not among the `started` nodes.
+pub(super) async fn warn_of_absent_stores(pd_addresses: &str, config: &Config, started: &[serde_json::Value]) {
+    let stores = async { anyhow::Ok(connect(pd_addresses, config).await?.stores().await?) };
+    let stores = stores.await.inspect_err(|error| tracing::warn!(%error, "failed to list the stores"));
+    for store in stores.unwrap_or_default().iter().filter(|store| store.state() == StoreState::Up) {
+        if started.iter().all(|node| node["store_id"] != store.id) {
+            let (id, directory) = (store.id, &store.deploy_path);
+            tracing::warn!(
+                "store {id}, whose directory was {directory}, is not started; if that is lost, add a node with --nodes, and \
+                 run `basalt ctl store delete {id} force` (see docs/lost-files.md)"
+            );
+        }
+    }
+}
+
+async fn connect(pd_addresses: &str, config: &Config) -> Result<PdClient> {
     let channels = net::ChannelConfig { tls: config.tls().load()?, ..Default::default() };
-    let pd = PdClient::connect(&Vec::from_iter(pd_addresses.split(',').map(str::to_owned)), channels).await?;
+    Ok(PdClient::connect(&Vec::from_iter(pd_addresses.split(',').map(str::to_owned)), channels).await?)
+}
+
+async fn poll(pd_addresses: &str, config: &Config) -> Result<()> {
+    let pd = connect(pd_addresses, config).await?;
     let voters = |region: &Region| region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count();
     let mut key = Bytes::new();
     loop {

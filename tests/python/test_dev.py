@@ -1,12 +1,20 @@
-"""The size of the cluster that `make run` starts."""
+"""The cluster that `make run` starts: its size, its restarts and its output."""
 
+import fcntl
 import json
+import os
+import shutil
+import signal
+import subprocess
+import time
 import urllib.request
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import pytest
 from client.ctl import Ctl
 from client.patience import wait_for
-from client.process import dev
+from client.process import binary, dev, stopped
 
 
 def test_three_small_nodes_take_under_300_mb(tmp_path):
@@ -38,3 +46,66 @@ def test_a_cluster_is_ready_with_its_replicas_and_restarts_with_all_nodes(tmp_pa
         pass
     log = (tmp_path / "log").read_text()
     assert all(text in log for text in ["--nodes starts 2 of 3", " process=node-3\n", " process=pd\n"])
+
+
+@contextmanager
+def started(folder, *flags, **streams):
+    command = [binary(), "dev", "--die-with-parent", "--allow-buffered", "--data-dir", folder, *flags]
+    with subprocess.Popen(command, **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | streams) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def open_files(pid):
+    with suppress(FileNotFoundError, PermissionError, ProcessLookupError):
+        return [path.name for path in Path(f"/proc/{pid}/fd").iterdir()]
+    return []
+
+
+def test_a_restart_takes_the_directories_that_are_left_and_names_the_lost_stores(tmp_path):
+    with dev(tmp_path, nodes=3, cores=None, keeps_data=True) as about:
+        *lost, kept = [node["store_id"] for node in about["nodes"]]
+    for name in "node-1", "node-2":
+        shutil.rmtree(tmp_path / "data" / name)
+    shutil.copytree(tmp_path / "data/node-3", tmp_path / "data/node-4")
+    with dev(tmp_path, nodes=None, cores=None) as about:
+        assert [node["store_id"] for node in about["nodes"]] == [kept]
+    assert all(f"store delete {store} force" in (tmp_path / "log").read_text() for store in lost)
+
+
+def test_a_second_cluster_is_told_which_flag_it_needs(tmp_path):
+    with dev(tmp_path) as about:
+        port = about["pd"].rpartition(":")[2]
+        for folder, pd_port, flag in ("data", "0", b"--data-dir"), ("other", port, b"--pd-port"):
+            with started(tmp_path / folder, "--pd-port", pd_port) as second:
+                assert flag in second.communicate(timeout=60)[1] and second.returncode == 1
+
+
+def test_a_stopping_node_keeps_its_directory_locked_until_it_exits(tmp_path):
+    with dev(tmp_path, nodes=2) as about, (tmp_path / "data/node-1/LOCK").open() as lock:
+        pid = about["nodes"][0]["pid"]
+        os.kill(pid, signal.SIGTERM)
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert open_files(pid) == []
+
+
+def test_a_closed_output_does_not_end_the_cluster(tmp_path):
+    with started(tmp_path / "data", "--pd-port=0", "--nodes=3") as process:
+        process.stderr.close()
+        about = json.loads(process.stdout.readline())["ready"]
+        pid = about["nodes"][0]["pid"]
+        os.kill(pid, signal.SIGKILL)
+        wait_for("the end of the node", lambda: not Path(f"/proc/{pid}").exists())
+        time.sleep(0.5)
+        Ctl(about["pd"])("put", "hello", "world")
+        process.terminate()
+        assert process.wait(60) == 0
+
+
+def test_perf_names_a_frozen_store(tmp_path):
+    with dev(tmp_path) as about, stopped(about["nodes"][0]["pid"]):
+        command = [binary(), "perf", "run", "get", "--pd", about["pd"], "--keys=100", "--seconds=1"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        assert done.returncode == 1 and f"store {about['nodes'][0]['store_id']};" in done.stderr
