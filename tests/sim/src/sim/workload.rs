@@ -76,6 +76,8 @@ pub(super) struct History {
     highest_timestamp: Cell<u64>,
     pub(super) plan: Plan,
     pub(super) gc_holds: GcHolds,
+    /// How many rounds of `UnsafeDestroyRange` have started, and how many have ended.
+    pub(super) destructions: (Cell<u64>, Cell<u64>),
     pub(super) feeds: ChangeFeeds,
     pub(super) keys: RawModel,
     /// Per counter: acknowledged increments, and increments in doubt.

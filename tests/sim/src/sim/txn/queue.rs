@@ -84,7 +84,10 @@ impl Queue {
         let (stalls, end) = (log_backup::buffer_stalls(), Cell::new(false));
         let work = async {
             let is_current = log_backup::reaches(self.timestamp().await).await;
+            // A destruction elsewhere in the region interrupts the log's subscription, and not that of the witness.
+            let (started, ended) = (&self.history.destructions.0, self.history.destructions.1.get());
             let moments = self.make_moments().await;
+            let is_current = is_current && started.get() == ended;
             let is_logged = log_backup::reaches(self.timestamp().await).await;
             end.set(true);
             (moments, is_current, is_logged)

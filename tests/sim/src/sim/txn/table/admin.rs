@@ -179,6 +179,8 @@ impl Table {
         let stores = client.pd.store_ids().await.unwrap_or_default();
         let destroy =
             async |store| client.stub(store).await?.unsafe_destroy_range(call_context(DESTROY_TIMEOUT), &request).await;
+        count(&self.history.destructions.0);
         join_all(stores.into_iter().map(destroy)).await;
+        count(&self.history.destructions.1);
     }
 }
