@@ -270,8 +270,12 @@ impl Cluster {
     /// If the advancer publishes an earlier checkpoint afterwards, or none at all.
     pub fn log_with_a_second_advancer(mut self) {
         reset_storage(self.seed, StorageFaults::default());
-        self.start_scenario();
-        self.block_on(RECOVERY_LIMIT, start(Duration::from_millis(300)));
+        let (_, second) = (self.start_scenario(), base::codec::memcomparable(b"second"));
+        self.split_at(&second, RECOVERY_LIMIT);
+        self.block_on(RECOVERY_LIMIT, start(Duration::from_secs(1)));
+        // A node reads the task before its own reports, so only those of another node can be outdated.
+        self.ensure_leader_on(b"first", 0);
+        self.ensure_leader_on(&second, 1);
         self.block_on(Duration::from_secs(120), async move {
             let (client, _) = connect(LOCATION).await.expect("the cluster is up");
             let task = client.pd.log_task().await.expect("PD is up").expect("the task runs");
