@@ -258,24 +258,25 @@ fn vote_of_an_uninitialized_peer_survives_its_initialization() {
 }
 
 /// The injected bugs that affect a single shard and are visible to this test. The others need a whole cluster.
-const BUGS: [InjectedBug; 10] = [
-    InjectedBug::AckBeforeLog,
-    InjectedBug::RecoveryDropsLastEntry,
-    InjectedBug::RecoverySkipsSplit,
-    InjectedBug::SplitBeforeRecord,
-    InjectedBug::FlushLoggedButNotDone,
-    InjectedBug::EngineBeforeRecord,
-    InjectedBug::DestroyWithoutFlush,
-    InjectedBug::DestroyKeepsData,
-    InjectedBug::ReplayPastDestroy,
-    InjectedBug::RecoverySkipsIngest,
+/// Each has a seed that has caught it. That seed is tried first, which only saves time.
+const BUGS: [(InjectedBug, u64); 10] = [
+    (InjectedBug::AckBeforeLog, 0),
+    (InjectedBug::RecoveryDropsLastEntry, 0),
+    (InjectedBug::RecoverySkipsSplit, 3),
+    (InjectedBug::SplitBeforeRecord, 832),
+    (InjectedBug::FlushLoggedButNotDone, 0),
+    (InjectedBug::EngineBeforeRecord, 3),
+    (InjectedBug::DestroyWithoutFlush, 0),
+    (InjectedBug::DestroyKeepsData, 0),
+    (InjectedBug::ReplayPastDestroy, 0),
+    (InjectedBug::RecoverySkipsIngest, 0),
 ];
 
 /// Validates the test itself: it must catch bugs injected into recovery and the Raft loop.
 #[test]
 fn every_injected_bug_is_caught() {
-    for bug in BUGS {
-        let caught = (0..3000).find_map(|seed| {
+    for (bug, recorded) in BUGS {
+        let caught = std::iter::once(recorded).chain(0..3000).find_map(|seed| {
             let steps = match crash_and_recover_catching(seed, NEVER, SimBackend::default(), Some(bug)) {
                 Ok(steps) => steps,
                 Err(why) => return Some((seed, NEVER, why)),
