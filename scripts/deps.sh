@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs the system packages that a build needs: a C++ compiler, libclang for RocksDB's bindings, and the optional ccache.
-# `deps.sh check`, `faults`, `dist`, `dist-test` and `console` add those of that script, and `deps.sh shellcheck` that one program.
+# `deps.sh check`, `faults`, `dist`, `dist-test`, `costs` and `console` add those of that script, and `deps.sh shellcheck` that one program.
 set -euo pipefail
 
 can_install() {
@@ -38,6 +38,12 @@ case ${1:-} in
   dist-test)
     command -v ip >/dev/null || missing+=(iproute2)
     command -v curl >/dev/null || missing+=(curl)
+    ;;
+  costs)
+    command -v valgrind >/dev/null || missing+=(valgrind)
+    command -v objcopy >/dev/null || missing+=(binutils)
+    command -v ss >/dev/null || missing+=(iproute2)
+    python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3 python3-venv)
     ;;
   console)
     command -v chromium >/dev/null || missing+=(chromium fonts-dejavu-core)

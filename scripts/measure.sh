@@ -5,6 +5,7 @@ cd "$(dirname "$0")/.."
 
 # The name, the command, and what it measures.
 cases='
+costs          | costs                 | Instructions and other counts per operation, beside BASELINE (the last release, or none). Takes CASES.
 restarts       | cluster restarts      | Write outages in NUMBER (3) rolling restarts
 disk           | cluster disk          | Write outages when a Raft log hangs or fails, in NUMBER (10) rounds
 upgrade        | cluster upgrade       | An upgrade from BASELINE=old/basalt under load, the way back, and the finalization
@@ -61,6 +62,14 @@ module() {
   build_basalt
   BASALT_BIN=$BASALT_TARGET_DIR/release/basalt PYTHONPATH=tests/python \
     "$(python_environment tests/python/requirements.txt)/bin/python" -B -m "$@"
+}
+
+costs() {
+  local baseline
+  scripts/deps.sh costs
+  baseline=${BASELINE:-$(scripts/baseline.sh)}
+  [ "$baseline" != none ] || baseline=
+  module cost_bench --dumps "$BASALT_TARGET_DIR/costs" ${baseline:+--baseline "$baseline"} ${CASES:+--only "$CASES"} "$@"
 }
 
 size() {

@@ -21,12 +21,12 @@ def _command(request: Optional[Message]) -> Command:
 class Stream:
     """One stream, open within a `with` block. Numbers of requests are given by it, and begin far from 0."""
 
-    def __init__(self, store: Store, metadata: "Iterable[tuple[str, str]]" = ()):
+    def __init__(self, store: Store, metadata: "Iterable[tuple[str, str]]" = (), seconds: float = CALL_SECONDS):
         self._messages: queue.SimpleQueue[Optional[Message]] = queue.SimpleQueue()
         self._next = 1 << 40
         self._answers: dict[int, Optional[Message]] = {}
         self._call = store.stub.BatchCommands(
-            iter(self._messages.get, None), timeout=CALL_SECONDS, metadata=tuple(metadata)
+            iter(self._messages.get, None), timeout=seconds, metadata=tuple(metadata)
         )
         self.order: list[int] = []
         """The numbers of all answers in the order in which they came."""

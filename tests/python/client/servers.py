@@ -3,6 +3,7 @@
 import json
 import select
 import subprocess
+from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -13,9 +14,9 @@ from .process import CORES, READY_SECONDS, binary
 class Server:
     """A process on free ports, which is killed when `stack` closes."""
 
-    def __init__(self, stack: ExitStack, log: Path, *arguments: str) -> None:
+    def __init__(self, stack: ExitStack, log: Path, *arguments: str, program: Sequence[str] = ()) -> None:
         self.log = log
-        command = [str(binary()), *arguments, "--die-with-parent", "--allow-buffered"]
+        command = [*(program or [str(binary())]), *arguments, "--die-with-parent", "--allow-buffered"]
         with log.open("ab") as errors:
             self.process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors))
         stack.callback(self.kill)
