@@ -129,7 +129,7 @@ async fn start(args: &DevArgs, size: &Size, config: &Config, children: &mut Vec<
         nodes.push(launch(format!("node {number}"), command, count > 1, children).await?);
     }
     if count > 0 {
-        replicas::warn_of_absent_stores(&pd_address, config, &nodes).await;
+        replicas::warn_of_lost_stores(&pd_address, config, &nodes, &size.stored_stores).await;
     }
     if unreplicated.exists() && count >= replicas::VOTERS {
         replicas::wait(&pd_address, config).await;

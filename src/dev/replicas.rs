@@ -1,5 +1,6 @@
 //! Checks that a local cluster can survive the loss of a node.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -22,12 +23,18 @@ pub(super) async fn wait(pd_addresses: &str, config: &Config) {
     }
 }
 
-/// Names the stores that PD counts on, and that are not among the `started` nodes.
-pub(super) async fn warn_of_absent_stores(pd_addresses: &str, config: &Config, started: &[serde_json::Value]) {
+/// Names the stores that PD counts on, and that are neither `started` nor `stored` in a directory.
+pub(super) async fn warn_of_lost_stores(
+    pd_addresses: &str,
+    config: &Config,
+    started: &[serde_json::Value],
+    stored: &BTreeSet<u64>,
+) {
     let stores = async { anyhow::Ok(connect(pd_addresses, config).await?.stores().await?) };
-    let stores = stores.await.inspect_err(|error| tracing::warn!(%error, "failed to list the stores"));
+    let stores = executor::timeout(TIMEOUT, stores).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let stores = stores.inspect_err(|error| tracing::warn!(%error, "failed to list the stores"));
     for store in stores.unwrap_or_default().iter().filter(|store| store.state() == StoreState::Up) {
-        if started.iter().all(|node| node["store_id"] != store.id) {
+        if !stored.contains(&store.id) && started.iter().all(|node| node["store_id"] != store.id) {
             let (id, directory) = (store.id, &store.deploy_path);
             tracing::warn!(
                 "store {id}, whose directory was {directory}, is not started; if that is lost, add a node with --nodes, and \

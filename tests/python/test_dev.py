@@ -75,6 +75,14 @@ def test_a_restart_takes_the_directories_that_are_left_and_names_the_lost_stores
     assert all(f"store delete {store} force" in (tmp_path / "log").read_text() for store in lost)
 
 
+def test_a_node_that_is_only_left_out_is_not_called_lost(tmp_path):
+    for nodes in 2, 1:
+        with dev(tmp_path, nodes=nodes, keeps_data=True):
+            pass
+    log = (tmp_path / "log").read_text()
+    assert "--nodes starts 1 of 2" in log and "store delete" not in log
+
+
 def test_a_second_cluster_is_told_which_flag_it_needs(tmp_path):
     with dev(tmp_path) as about:
         port = about["pd"].rpartition(":")[2]
