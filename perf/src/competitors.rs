@@ -146,7 +146,7 @@ impl ComparisonSide {
 
     fn workers(&self, operation: RawOperation, settings: &Settings) -> Vec<KvWorker> {
         let (mut prng, keys) = (Prng::new(settings.seed), settings.keys.min(KEYS_MAX));
-        let values = Values::new(&mut prng);
+        let values = Values::new(&mut prng, VALUE_BYTES);
         let worker = |client| KvWorker { client, operation, keys, values: values.clone(), prng: prng.fork() };
         self.clients.iter().cycle().take(IN_FLIGHT).cloned().map(worker).collect()
     }

@@ -12,13 +12,17 @@ use futures_util::future::{Either, select};
 use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
 use crate::bench;
-use crate::case::{self, Case};
+use crate::case;
 use crate::client::tikv::{RpcMode, Tikv};
+use crate::load::Access;
+use crate::load::latency::LatencySummary;
 use crate::load::pace::{Pace, WaitMode};
+use crate::load::pauses::{PauseWatcher, Pauses};
 use crate::report::tables::GENERATOR_LIMIT;
 use crate::server::monitor::Monitor;
 use crate::table::{Table, grouped, short};
-use crate::workload::data;
+use crate::workload::clean_up::clean_up;
+use crate::workload::data::{self, DataSet};
 use crate::workload::driver::{Driver, Workload};
 
 /// Bounds the search for keys of the other kind.
@@ -26,19 +30,49 @@ const PROBED_REGIONS: usize = 64;
 /// Outlasts an election in TiKV.
 const STALL_MAX: Duration = Duration::from_secs(20);
 
+const DEFAULT_KEYS: u64 = 100_000;
+/// Large values alone must not fill a user's disks.
+const DEFAULT_BYTES_MAX: u64 = 1 << 30;
+/// Bounds the generator's memory.
+const BYTES_IN_FLIGHT_MAX: usize = 1 << 30;
+
+/// How often each key is used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Distribution {
+    /// All keys equally.
+    Uniform,
+    /// With YCSB's exponent of 0.99. The popular keys are scattered.
+    Zipfian,
+}
+
 /// Arguments of `basalt perf run`.
 #[derive(clap::Args)]
 pub(crate) struct RunArgs {
     /// The workload. Raw workloads write only keys that begin with `benchkey`. Transactional ones write only keys that
-    /// begin with `txnkey-`, and split regions there. The keys stay in the cluster. Choose the kind that the cluster
+    /// begin with `txnkey-`, and split regions there. Choose the kind that the cluster
     /// already holds, because raw and transactional keys must not be mixed.
     workload: Workload,
     /// PD endpoints of the cluster (comma-separated `host:port`).
     #[arg(long, default_value = "127.0.0.1:2379", env = "BASALT_PD", value_delimiter = ',')]
     pd: Vec<String>,
-    /// Number of keys, of 16 bytes with values of 128 bytes. Transactional workloads load twice as many.
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1 << 40))]
-    keys: u64,
+    /// Number of keys, of 16 bytes; default 100000, or as many as hold 1 GiB of values. Transactional workloads load twice
+    /// as many.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=data::KEYS_MAX))]
+    keys: Option<u64>,
+    /// Size of each value, up to 4 MiB; default 128. Values do not compress.
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(1..=4 << 20))]
+    value_bytes: Option<u32>,
+    /// How often each key is used. A commit takes a nearby key that no other operation in flight writes, so none conflicts.
+    #[arg(long, default_value = "uniform")]
+    distribution: Distribution,
+    /// Share of the operations of `mixed` and `txn-mixed` that read; default 50.
+    #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
+    read_percent: Option<u8>,
+    /// Delete the keys afterwards, also after a failure. This includes those of earlier runs of the same kind, raw or
+    /// transactional. By default the keys stay.
+    #[arg(long)]
+    clean_up: bool,
     /// Use the keys of an earlier run instead of loading them.
     #[arg(long)]
     no_load: bool,
@@ -68,40 +102,92 @@ pub(crate) struct RunArgs {
 struct Summary {
     workload: String,
     keys: u64,
+    value_bytes: usize,
+    distribution: Distribution,
+    /// This and the latencies of reads and writes are `None` unless the workload is mixed.
+    read_percent: Option<u8>,
     in_flight: u16,
     offered_per_second: Option<f64>,
     seconds: f64,
     operations_per_second: f64,
-    latency_micros: crate::load::latency::LatencySummary,
+    latency_micros: LatencySummary,
+    read_latency_micros: Option<LatencySummary>,
+    write_latency_micros: Option<LatencySummary>,
+    /// Those of the generator's machine. The latencies include them.
+    host_pauses: Pauses,
     /// CPU usage of all stores, where 1 is one CPU. `None` unless their metrics give it to within 5%.
     server_cpus: Option<f64>,
     server_cpu_micros_per_operation: Option<f64>,
     generator_cpus: f64,
 }
 
-pub(crate) fn run(args: RunArgs, security: net::TlsConfig) -> Result<()> {
-    let is_partitioned = matches!(args.workload, Workload::OnePhase | Workload::TwoPhase);
-    ensure!(!is_partitioned || args.keys >= args.in_flight.into(), "--keys must be at least --in-flight for commits");
-    let json = args.json.clone();
-    let summary =
-        run_one(IoChoice::Epoll, async move || measure(&args, security).await.map(|case| Summary::of(&args, &case)))?;
-    print!("{}", summary.render());
-    json.map_or(Ok(()), |path| bench::write(&path, &serde_json::to_string(&summary)?))
+impl RunArgs {
+    fn data(&self) -> DataSet {
+        let value_bytes = self.value_bytes.map_or(data::VALUE_BYTES, |bytes| bytes as usize);
+        let keys = self.keys.unwrap_or(DEFAULT_KEYS.min(DEFAULT_BYTES_MAX / value_bytes as u64));
+        let data = DataSet::from(keys).with_value_bytes(value_bytes);
+        if self.distribution == Distribution::Zipfian { data.zipfian() } else { data }
+    }
+
+    fn is_mixed(&self) -> bool {
+        matches!(self.workload, Workload::Mixed | Workload::TxnMixed)
+    }
+
+    fn check(&self) -> Result<()> {
+        let is_partitioned = matches!(self.workload, Workload::OnePhase | Workload::TwoPhase | Workload::TxnMixed);
+        ensure!(
+            !is_partitioned || self.data().keys >= self.in_flight.into(),
+            "--keys must be at least --in-flight for commits"
+        );
+        ensure!(self.is_mixed() || self.read_percent.is_none(), "--read-percent needs the workload mixed or txn-mixed");
+        ensure!(
+            self.workload != Workload::Pushdown || self.value_bytes.is_none(),
+            "--value-bytes does not apply to pushdown, whose rows have a fixed size"
+        );
+        let in_flight_max = BYTES_IN_FLIGHT_MAX / (self.data().value_bytes * self.workload.values_per_operation());
+        ensure!(
+            usize::from(self.in_flight) <= in_flight_max,
+            "more than 1 GiB of values would be in flight; use --in-flight {in_flight_max} or less"
+        );
+        Ok(())
+    }
 }
 
-async fn measure(args: &RunArgs, security: net::TlsConfig) -> Result<Case> {
-    let tls = security.load()?;
-    let client = Tikv::connect(&args.pd, tls.clone(), args.connections.into()).await;
-    let client = Rc::new(client.with_context(|| format!("failed to connect to PD at {}", args.pd.join(",")))?);
-    match select(Box::pin(load_and_observe(args, client.clone(), tls)), Box::pin(client.watch_for_stall(STALL_MAX)))
-        .await
-    {
-        Either::Left((case, _)) => case,
+pub(crate) fn run(args: RunArgs, security: net::TlsConfig) -> Result<()> {
+    args.check()?;
+    run_one(IoChoice::Epoll, async move || {
+        let tls = security.load()?;
+        let client = Tikv::connect(&args.pd, tls.clone(), args.connections.into()).await;
+        let client = Rc::new(client.with_context(|| format!("failed to connect to PD at {}", args.pd.join(",")))?);
+        unless_stalled(&client, check_cluster(&args, &client)).await?;
+        let reported = unless_stalled(&client, measure(&args, client.clone(), tls)).await.and_then(|summary| {
+            print!("{}", summary.render(args.data()));
+            args.json.as_ref().map_or(Ok(()), |path| bench::write(path, &serde_json::to_string(&summary)?))
+        });
+        if !args.clean_up {
+            return reported;
+        }
+        // A failure may have broken the connections.
+        let client = client.with_connections(1);
+        let deleted = unless_stalled(&client, clean_up(&client, args.workload.is_raw())).await;
+        match &deleted {
+            Ok(count) => eprintln!("deleted {} keys", grouped(*count as f64)),
+            Err(error) if reported.is_err() => eprintln!("failed to delete the benchmark's keys: {error:#}"),
+            Err(_) => {}
+        }
+        reported.and(deleted.map(drop).context("failed to delete the benchmark's keys"))
+    })
+}
+
+async fn unless_stalled<T>(client: &Tikv, work: impl Future<Output = Result<T>>) -> Result<T> {
+    match select(Box::pin(work), Box::pin(client.watch_for_stall(STALL_MAX))).await {
+        Either::Left((result, _)) => result,
         Either::Right((stall, _)) => Err(stall),
     }
 }
 
-async fn load_and_observe(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Result<Case> {
+/// Refuses a cluster whose data the workload could harm.
+async fn check_cluster(args: &RunArgs, client: &Tikv) -> Result<()> {
     ensure!(
         !(args.workload.is_raw() && client.has_tidb().await?),
         "TiDB uses this cluster, so raw keys must not be written to it; choose a transactional workload"
@@ -111,20 +197,51 @@ async fn load_and_observe(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls
     }
     let other = if args.workload.is_raw() { "transactional" } else { "raw" };
     ensure!(
-        args.allow_mixed || !has_keys(&client, !args.workload.is_raw()).await?,
+        args.allow_mixed || !has_keys(client, !args.workload.is_raw()).await?,
         "the cluster holds {other} keys, and the two kinds must not be mixed; choose a {other} workload"
     );
+    Ok(())
+}
+
+async fn measure(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Result<Summary> {
     let monitor = Monitor::of_cluster(&client, tls).await;
-    let mut driver = Driver::new(client, args.keys);
+    let mut driver = Driver::new(client, args.data());
+    driver.read_percent = args.read_percent.unwrap_or(driver.read_percent);
     if !args.no_load {
-        eprintln!("loading {}", data::describe(args.keys));
+        eprintln!("loading {}", data::describe(args.data()));
         driver.load(&[args.workload]).await?;
     } else if !args.workload.is_raw() {
         driver.snapshot = driver.client.timestamp().await?;
     }
     let pace = args.rate.map_or(Pace::Closed, |rate| Pace::open(rate.into(), None, WaitMode::Sleep));
-    let load = driver.start(args.workload, args.in_flight.into(), pace);
-    case::interval(load, &monitor, Duration::from_secs(args.seconds.into())).await
+    let (load, window) =
+        (driver.start(args.workload, args.in_flight.into(), pace), Duration::from_secs(args.seconds.into()));
+    load.run_during(async |load| {
+        executor::sleep(window / 4).await;
+        let watcher = PauseWatcher::start()?;
+        let case = case::observe(load, &monitor, window).await?;
+        let latency_of = |access| load.recorder.latency_of(access).map(|latency| latency.summary());
+        let is_cpu_known = case.server_cpus > 0.0;
+        Ok(Summary {
+            workload: args.workload.name(),
+            keys: args.data().keys,
+            value_bytes: args.data().value_bytes,
+            distribution: args.distribution,
+            read_percent: args.is_mixed().then_some(driver.read_percent),
+            in_flight: args.in_flight,
+            offered_per_second: case.offered_per_second,
+            seconds: case.seconds,
+            operations_per_second: case.operations_per_second,
+            latency_micros: case.latency,
+            read_latency_micros: latency_of(Access::Read),
+            write_latency_micros: latency_of(Access::Write),
+            host_pauses: watcher.finish(),
+            server_cpus: is_cpu_known.then_some(case.server_cpus),
+            server_cpu_micros_per_operation: is_cpu_known.then_some(case.per_operation.cpu_micros),
+            generator_cpus: case.generator_cpus,
+        })
+    })
+    .await
 }
 
 /// Returns whether one of the first regions begins with a key of this kind.
@@ -151,27 +268,24 @@ async fn has_keys(client: &Tikv, is_raw: bool) -> Result<bool> {
 }
 
 impl Summary {
-    fn of(args: &RunArgs, case: &Case) -> Summary {
-        let is_cpu_known = case.server_cpus > 0.0;
-        Summary {
-            workload: args.workload.name(),
-            keys: args.keys,
-            in_flight: args.in_flight,
-            offered_per_second: case.offered_per_second,
-            seconds: case.seconds,
-            operations_per_second: case.operations_per_second,
-            latency_micros: case.latency,
-            server_cpus: is_cpu_known.then_some(case.server_cpus),
-            server_cpu_micros_per_operation: is_cpu_known.then_some(case.per_operation.cpu_micros),
-            generator_cpus: case.generator_cpus,
-        }
-    }
-
-    fn render(&self) -> String {
+    fn render(&self, data: DataSet) -> String {
         let offered = self.offered_per_second.map(|rate| format!("{}/s with at most ", grouped(rate)));
         let load = format!("{}{} in flight for {} s", offered.unwrap_or_default(), self.in_flight, short(self.seconds));
-        let latency = &self.latency_micros;
-        let [p50, p99, p999, max] = [latency.p50, latency.p99, latency.p999, latency.max].map(|us| short(us / 1e3));
+        let reads = self.read_percent.map(|percent| format!(", {percent}% reads")).unwrap_or_default();
+        let skew = if self.distribution == Distribution::Zipfian { ", zipfian" } else { "" };
+        let latency = |latency: LatencySummary| {
+            let [p50, p99, p999, max] = [latency.p50, latency.p99, latency.p999, latency.max].map(|us| short(us / 1e3));
+            format!("p50 {p50}, p99 {p99}, p99.9 {p999}, max {max}")
+        };
+        let Pauses { count, share, longest_micros, steal_share } = self.host_pauses;
+        let pauses = match count {
+            0 => "none on this machine".to_owned(),
+            _ => format!(
+                "{count} on this machine, included in the latency: {:.1}% of the time, max {} ms",
+                share * 100.0,
+                short(longest_micros / 1e3)
+            ),
+        };
         let server = match self.server_cpus.zip(self.server_cpu_micros_per_operation) {
             Some((cpus, micros)) => format!("{} CPUs, {} µs per operation", short(cpus), short(micros)),
             None => "unknown: the stores' metrics lack it, or are too coarse for a run this short".to_owned(),
@@ -179,14 +293,19 @@ impl Summary {
         let warning = if self.generator_cpus >= GENERATOR_LIMIT { "; the generator limits the throughput" } else { "" };
         let mut table = Table::new(&["Workload", &self.workload], 2);
         for (name, value) in [
-            ("Data", data::describe(self.keys)),
-            ("Load", load),
-            ("Throughput", format!("{} operations/s", grouped(self.operations_per_second))),
-            ("Latency, ms", format!("p50 {p50}, p99 {p99}, p99.9 {p999}, max {max}")),
-            ("Server CPU", server),
-            ("Generator CPU", format!("{} of its one CPU{warning}", short(self.generator_cpus))),
+            ("Data", Some(data::describe(data) + skew)),
+            ("Load", Some(load + &reads)),
+            ("Throughput", Some(format!("{} operations/s", grouped(self.operations_per_second)))),
+            ("Latency, ms", Some(latency(self.latency_micros))),
+            ("Of reads", self.read_latency_micros.map(latency)),
+            ("Of writes", self.write_latency_micros.map(latency)),
+            ("Host pauses", Some(format!("{pauses}; steal time {:.1}%", steal_share * 100.0))),
+            ("Server CPU", Some(server)),
+            ("Generator CPU", Some(format!("{} of its one CPU{warning}", short(self.generator_cpus)))),
         ] {
-            table.row(vec![name.to_owned(), value]);
+            if let Some(value) = value {
+                table.row(vec![name.to_owned(), value]);
+            }
         }
         table.render()
     }

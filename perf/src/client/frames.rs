@@ -1,6 +1,8 @@
 //! Minimal HTTP/2 framing for the load generator. It encodes constant request headers and parses frames, but never
 //! decodes headers. See RFC 9113 (frames) and RFC 7541 (HPACK).
 
+use std::ops::Range;
+
 use crate::client::deframe::{PREFIX_BYTES, message_prefix};
 
 /// Frame types that the generator handles.
@@ -91,27 +93,22 @@ pub(crate) fn put_ping_ack(out: &mut Vec<u8>, payload: &[u8]) {
     out.extend_from_slice(payload);
 }
 
-/// Writes an uncompressed gRPC message to `stream` in one or more frames, and closes the stream if `end` is set.
-/// Returns the flow-control bytes consumed.
-pub(crate) fn put_message(out: &mut Vec<u8>, stream: u32, message: &[u8], end: bool) -> i64 {
+/// Writes a `part` of the [bytes](message_window) of an uncompressed gRPC message to `stream`, in one or more frames. The
+/// last byte closes the stream if `end` is set.
+pub(crate) fn put_message(out: &mut Vec<u8>, stream: u32, message: &[u8], part: Range<usize>, end: bool) {
     let prefix = message_prefix(message);
-    let last = |rest: usize| if end && rest == 0 { FLAG_END_STREAM } else { 0 };
-    let (first, mut rest) = message.split_at(message.len().min(PAYLOAD_MAX - prefix.len()));
-    put_header(out, prefix.len() + first.len(), kind::DATA, last(rest.len()), stream);
-    out.extend_from_slice(&prefix);
-    out.extend_from_slice(first);
-    while !rest.is_empty() {
-        let (part, after) = rest.split_at(rest.len().min(PAYLOAD_MAX));
-        put_header(out, part.len(), kind::DATA, last(after.len()), stream);
-        out.extend_from_slice(part);
-        rest = after;
+    for first in part.clone().step_by(PAYLOAD_MAX) {
+        let last = part.end.min(first + PAYLOAD_MAX);
+        let flags = if end && last == message_window(message) { FLAG_END_STREAM } else { 0 };
+        put_header(out, last - first, kind::DATA, flags, stream);
+        out.extend_from_slice(&prefix[first.min(PREFIX_BYTES)..last.min(PREFIX_BYTES)]);
+        out.extend_from_slice(&message[first.saturating_sub(PREFIX_BYTES)..last.saturating_sub(PREFIX_BYTES)]);
     }
-    message_window(message)
 }
 
-/// Returns the flow-control bytes that [`put_message`] consumes for `message`.
-pub(crate) fn message_window(message: &[u8]) -> i64 {
-    (message.len() + PREFIX_BYTES) as i64
+/// Returns the flow-control bytes of `message`, which include its prefix.
+pub(crate) fn message_window(message: &[u8]) -> usize {
+    message.len() + PREFIX_BYTES
 }
 
 /// HPACK encoder for the request headers of one connection.
@@ -168,7 +165,7 @@ mod tests {
     #[test]
     fn frames_round_trip() {
         let mut bytes = Vec::new();
-        assert_eq!(put_message(&mut bytes, 7, b"hello", true), 10);
+        put_message(&mut bytes, 7, b"hello", 0..10, true);
         put_window_update(&mut bytes, 0, 99);
         let (first, taken) = next_frame(&bytes).expect("a complete frame");
         assert_eq!(first, Frame { kind: kind::DATA, flags: FLAG_END_STREAM, stream: 7, payload: b"\0\0\0\0\x05hello" });
@@ -191,7 +188,7 @@ mod tests {
     fn a_long_message_spans_frames_and_only_the_last_ends_the_stream() {
         let message: Vec<u8> = (0..40_000).map(|at| (at % 251) as u8).collect();
         let mut bytes = Vec::new();
-        put_message(&mut bytes, 1, &message, true);
+        put_message(&mut bytes, 1, &message, 0..message_window(&message), true);
         let (mut at, mut seen, mut flags) = (0, Vec::new(), Vec::new());
         while let Some((frame, taken)) = next_frame(&bytes[at..]) {
             seen.extend_from_slice(frame.payload);

@@ -16,6 +16,8 @@ use crate::client::frames::{self, Frame, RequestHeaders, WINDOW_DEFAULT, kind};
 
 /// Default maximum number of commands per BatchCommands message.
 pub(crate) const BATCH: usize = 32;
+/// Only a single command can make a message larger.
+const BATCH_BYTES: usize = 4 << 20;
 /// Number of received bytes that triggers a WINDOW_UPDATE. It is far below the window size.
 const WINDOW_STEP: u32 = 8 << 20;
 
@@ -26,6 +28,15 @@ pub(crate) type GrpcConnection = Connection<Http2>;
 struct Unary {
     deframer: Deframer,
     message: Option<Bytes>,
+}
+
+/// A message that is not sent completely.
+struct Outgoing {
+    stream: u32,
+    message: Bytes,
+    sent: usize,
+    /// What the server has added to the window of a unary call.
+    granted: i64,
 }
 
 /// The client state of one HTTP/2 connection.
@@ -47,13 +58,13 @@ pub(crate) struct Http2 {
     groups: BTreeMap<u64, (usize, PendingResponse<Vec<Command>>)>,
     /// Reassembles the responses on the batch stream.
     responses: Deframer,
-    /// Messages blocked by flow control: stream ID, message, and whether the message ends the stream.
-    blocked: VecDeque<(u32, Bytes, bool)>,
+    /// Messages blocked by flow control.
+    blocked: VecDeque<Outgoing>,
     /// Bytes that flow control still lets the client send, on the connection and on the batch stream.
     window: i64,
     batch_window: i64,
     /// The server's `SETTINGS_INITIAL_WINDOW_SIZE`.
-    batch_window_initial: i64,
+    window_initial: i64,
     /// Bytes of DATA received since the client's last WINDOW_UPDATE.
     received: u32,
     /// The part of `received` that came on the batch stream. That stream's WINDOW_UPDATE grants only this much.
@@ -74,7 +85,7 @@ impl Http2 {
             batch: BATCH,
             window: WINDOW_DEFAULT,
             batch_window: WINDOW_DEFAULT,
-            batch_window_initial: WINDOW_DEFAULT,
+            window_initial: WINDOW_DEFAULT,
             ..Http2::default()
         }
     }
@@ -95,7 +106,7 @@ impl Http2 {
     fn start_call(&mut self, path: &'static str, message: Bytes) -> u32 {
         let stream = self.open_stream(path);
         self.calls.insert(stream, PendingResponse::default());
-        self.send(stream, message, true);
+        self.send(stream, message);
         stream
     }
 
@@ -117,23 +128,25 @@ impl Http2 {
         first
     }
 
-    fn send(&mut self, stream: u32, message: Bytes, end: bool) {
-        self.blocked.push_back((stream, message, end));
+    fn send(&mut self, stream: u32, message: Bytes) {
+        self.blocked.push_back(Outgoing { stream, message, sent: 0, granted: 0 });
         self.send_blocked();
     }
 
     fn send_blocked(&mut self) {
-        while let Some((stream, message, _)) = self.blocked.front() {
-            let is_batch = self.batch_stream == Some(*stream);
-            let available = if is_batch { self.window.min(self.batch_window) } else { self.window };
-            if available < frames::message_window(message) {
+        while let Some(next) = self.blocked.front_mut() {
+            let is_batch = self.batch_stream == Some(next.stream);
+            let own = if is_batch { self.batch_window } else { self.window_initial + next.granted - next.sent as i64 };
+            let left = frames::message_window(&next.message) - next.sent;
+            let taken = left.min(usize::try_from(own.min(self.window)).unwrap_or(0));
+            frames::put_message(&mut self.out, next.stream, &next.message, next.sent..next.sent + taken, !is_batch);
+            next.sent += taken;
+            self.window -= taken as i64;
+            self.batch_window -= if is_batch { taken as i64 } else { 0 };
+            if taken < left {
                 return;
             }
-            if let Some((stream, message, end)) = self.blocked.pop_front() {
-                let taken = frames::put_message(&mut self.out, stream, &message, end);
-                self.window -= taken;
-                self.batch_window -= if is_batch { taken } else { 0 };
-            }
+            self.blocked.pop_front();
         }
     }
 
@@ -151,8 +164,8 @@ impl Http2 {
             kind::HEADERS if is_end => self.stream_ended(frame.stream)?,
             kind::SETTINGS if frame.flags & frames::FLAG_ACK == 0 => {
                 if let Some(window) = frames::initial_window(frame.payload) {
-                    self.batch_window += window - self.batch_window_initial;
-                    self.batch_window_initial = window;
+                    self.batch_window += window - self.window_initial;
+                    self.window_initial = window;
                 }
                 frames::put_settings_ack(&mut self.out);
                 self.send_blocked();
@@ -163,7 +176,11 @@ impl Http2 {
                 match frame.stream {
                     0 => self.window += more,
                     stream if self.batch_stream == Some(stream) => self.batch_window += more,
-                    _ => {}
+                    stream => self
+                        .blocked
+                        .iter_mut()
+                        .filter(|call| call.stream == stream)
+                        .for_each(|call| call.granted += more),
                 }
                 self.send_blocked();
             }
@@ -249,8 +266,9 @@ impl Protocol for Http2 {
             let stream = self.batch_stream.unwrap_or_else(|| self.open_stream(self.batch_path));
             self.batch_stream = Some(stream);
             let queued = std::mem::take(&mut self.queued);
-            for message in queued.chunks(self.batch) {
-                self.send(stream, shallow::encode_batch_request(message), false);
+            let longest = queued.iter().fold(1, |longest, command| command.body.len().max(longest));
+            for message in queued.chunks((BATCH_BYTES / longest).clamp(1, self.batch)) {
+                self.send(stream, shallow::encode_batch_request(message));
             }
         }
         &mut self.out
@@ -343,7 +361,8 @@ mod tests {
         let command = |id: &u64| Command { id: *id, tag: tag::RAW_PUT, body: Bytes::new() };
         let commands: Vec<_> = ids.iter().map(command).collect();
         let mut out = Vec::new();
-        frames::put_message(&mut out, BATCH_STREAM, &shallow::encode_batch_response(&commands, None).concat(), false);
+        let message = shallow::encode_batch_response(&commands, None).concat();
+        frames::put_message(&mut out, BATCH_STREAM, &message, 0..frames::message_window(&message), false);
         out
     }
 
@@ -354,7 +373,7 @@ mod tests {
         let kinds: Vec<_> = frames_out(&mut http).iter().map(|frame| (frame.0, frame.1)).collect();
         assert_eq!(kinds, [(kind::HEADERS, stream), (kind::DATA, stream)]);
         let mut response = Vec::new();
-        frames::put_message(&mut response, stream, b"echo", false);
+        frames::put_message(&mut response, stream, b"echo", 0..9, false);
         assert_eq!(http.receive(&response).ok(), Some(response.len()));
         assert!(!http.calls[&stream].is_finished);
         http.receive(&trailers(stream)).expect("valid trailers");
@@ -400,15 +419,31 @@ mod tests {
     }
 
     #[test]
-    fn a_message_larger_than_the_window_waits_for_an_update() {
-        let mut http = http2();
-        http.batch_window = 10;
-        http.start_commands([(tag::RAW_GET, Bytes::from_static(b"longer than that"))]);
-        assert_eq!(frames_out(&mut http).len(), 1, "only HEADERS");
-        let mut update = Vec::new();
-        frames::put_window_update(&mut update, BATCH_STREAM, 1000);
-        http.receive(&update).expect("an update");
-        assert_eq!(frames_out(&mut http).len(), 1);
+    fn a_message_larger_than_the_window_is_sent_in_parts() {
+        let body = Bytes::from_iter((0..40_000).map(|at| (at % 251) as u8));
+        for is_batch in [false, true] {
+            let mut http = http2();
+            (http.window_initial, http.batch_window) = (3, 3);
+            let message = if is_batch {
+                http.start_commands([(tag::RAW_PUT, body.clone())]);
+                shallow::encode_batch_request(&http.queued)
+            } else {
+                http.start_call(CALL, body.clone());
+                body.clone()
+            };
+            let (mut sent, mut window) = (Vec::new(), 3);
+            for more in [1, 20_000, 30_000, 0] {
+                sent.extend(
+                    frames_out(&mut http).into_iter().filter(|frame| frame.0 == kind::DATA).flat_map(|frame| frame.2),
+                );
+                assert_eq!(sent.len(), window.min(frames::message_window(&message)));
+                let mut update = Vec::new();
+                frames::put_window_update(&mut update, 1, more);
+                http.receive(&update).expect("an update");
+                window += more as usize;
+            }
+            assert_eq!(sent, [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
+        }
     }
 
     #[test]

@@ -83,6 +83,7 @@ requests! {
     RawDeleteRequest, RawDeleteResponse, "RawDelete", tag::RAW_DELETE;
     RawBatchGetRequest, RawBatchGetResponse, "RawBatchGet", tag::RAW_BATCH_GET;
     RawBatchPutRequest, RawBatchPutResponse, "RawBatchPut", tag::RAW_BATCH_PUT;
+    RawBatchDeleteRequest, RawBatchDeleteResponse, "RawBatchDelete", tag::RAW_BATCH_DELETE;
     RawScanRequest, RawScanResponse, "RawScan", tag::RAW_SCAN;
     GetRequest, GetResponse, "KvGet", tag::GET;
     BatchGetRequest, BatchGetResponse, "KvBatchGet", tag::BATCH_GET;

@@ -3,6 +3,7 @@
 pub(crate) mod capacity;
 pub(crate) mod latency;
 pub(crate) mod pace;
+pub(crate) mod pauses;
 mod timer;
 
 use std::cell::{Cell, RefCell};
@@ -30,6 +31,13 @@ pub(crate) trait Worker: 'static {
     fn run_once(&mut self) -> impl Future<Output = Result<Completion>>;
 }
 
+/// What an operation of a mixed workload has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
 /// The result of one iteration of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Completion {
@@ -40,12 +48,13 @@ pub(crate) struct Completion {
     pub(crate) refused: u64,
     /// When the application would have had its result. Later cleanup by the worker is not part of the latency.
     pub(crate) at: Instant,
+    pub(crate) access: Option<Access>,
 }
 
 impl Completion {
     /// Returns a completion of `operations` at the current time, without retries.
     pub(crate) fn now(operations: u64) -> Completion {
-        Completion { operations, retries: 0, refused: 0, at: executor::now() }
+        Completion { operations, retries: 0, refused: 0, at: executor::now(), access: None }
     }
 }
 
@@ -60,6 +69,8 @@ pub(crate) struct Recorder {
     /// The scheduled time of each worker's request in flight.
     in_flight: Vec<Cell<Instant>>,
     latency: RefCell<Latency>,
+    /// The recorded latencies of each [`Access`], since the start.
+    by_access: RefCell<[Option<Latency>; 2]>,
     is_stopping: Cell<bool>,
 }
 
@@ -82,6 +93,11 @@ impl Recorder {
     pub(crate) fn pause(&self) -> Latency {
         self.since.set(NEVER);
         self.latency.replace(Latency::new())
+    }
+
+    /// Returns all recorded latencies of the operations that have reported this `access`, if there are any.
+    pub(crate) fn latency_of(&self, access: Access) -> Option<Latency> {
+        self.by_access.borrow()[access as usize].clone()
     }
 
     /// Waits for the requests that were scheduled before `end`, and fails if they are stuck.
@@ -112,6 +128,10 @@ impl Recorder {
         self.refused.set(self.refused.get() + done.refused);
         if done.operations > 0 && (self.since.get()..self.until.get()).contains(&due) {
             self.latency.borrow_mut().record(done.at.since(due), done.operations);
+            if let Some(access) = done.access {
+                let part = &mut self.by_access.borrow_mut()[access as usize];
+                part.get_or_insert_with(Latency::new).record(done.at.since(due), done.operations);
+            }
         }
     }
 }
@@ -133,6 +153,7 @@ impl Load {
             until: Cell::new(NEVER),
             in_flight: vec![Cell::new(NEVER); workers.len()],
             latency: RefCell::new(Latency::new()),
+            by_access: RefCell::default(),
             is_stopping: Cell::new(false),
         });
         let pace = Rc::new(pace);

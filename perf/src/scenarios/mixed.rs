@@ -64,7 +64,10 @@ async fn raw_gets(system: &SystemUnderTest, report: &mut Report) -> Result<()> {
     report.cases.push(system.paced(&workload, gets(OPEN_IN_FLIGHT), rate, WaitMode::Spin).await?);
     let background_gets = gets(OPEN_IN_FLIGHT);
     let scans = Load::start(vec![FullScan { client: client(), next: key(RAW, 0) }], Pace::Closed);
-    let writes = Load::start(vec![Overwrite { client: client(), values: Values::new(&mut prng), prng }], Pace::Closed);
+    let writes = Load::start(
+        vec![Overwrite { client: client(), values: Values::new(&mut prng, LARGE_BYTES), prng }],
+        Pace::Closed,
+    );
     let started = executor::now();
     // Wait until there is data to compact.
     executor::sleep(system.settings.window).await;

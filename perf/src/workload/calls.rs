@@ -8,7 +8,7 @@ use proto::kvrpcpb::{KvPair, RawBatchGetRequest, RawDeleteRequest, RawScanReques
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::{Completion, Worker};
-use crate::workload::data::{RAW, VALUE_BYTES, scan_range};
+use crate::workload::data::{DataSet, RAW, VALUE_BYTES};
 use crate::workload::{Session, raw, scan_across_regions};
 
 /// Keys per batch request, and rows per scan.
@@ -43,15 +43,15 @@ pub(crate) struct CallWorker {
 }
 
 impl CallWorker {
-    /// Returns `workers` workers on `keys` keys.
+    /// Returns `workers` workers.
     pub(crate) fn workers(
         client: &Rc<Tikv>,
         (call, mode): (RawCall, RpcMode),
         workers: usize,
-        keys: u64,
+        data: impl Into<DataSet>,
         prng: &mut Prng,
     ) -> Vec<CallWorker> {
-        Session::many(client, mode, workers, keys, prng).map(|session| CallWorker { session, call }).collect()
+        Session::many(client, mode, workers, data, prng).map(|session| CallWorker { session, call }).collect()
     }
 }
 
@@ -87,7 +87,7 @@ async fn batch_put(session: &mut Session) -> Result<()> {
 }
 
 async fn scan(session: &mut Session) -> Result<()> {
-    let rows = scan_range(&mut session.prng, session.keys, CALL_KEYS as u64);
+    let rows = session.data.draw_range(&mut session.prng, CALL_KEYS as u64);
     scan_across_regions(RAW, rows, async |key, limit| {
         let request = RawScanRequest { start_key: key.clone(), limit, ..Default::default() };
         Ok(session.send(&key, request).await?.kvs)

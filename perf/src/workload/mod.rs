@@ -1,8 +1,10 @@
 //! Workloads: raw requests and the echo, transactions, YCSB, and requests to other stores.
 
 pub(crate) mod calls;
+pub(crate) mod clean_up;
 pub(crate) mod data;
 pub(crate) mod driver;
+mod mixed;
 mod pushdown;
 pub(crate) mod raw;
 pub(crate) mod txn;
@@ -18,7 +20,7 @@ use bytes::Bytes;
 use proto::kvrpcpb::KvPair;
 
 use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
-use crate::workload::data::Values;
+use crate::workload::data::{DataSet, Values};
 
 const MISSING_KEY: &str =
     "a key of the benchmark is missing; run it without --no-load, or with the --keys that were loaded";
@@ -29,8 +31,8 @@ pub(crate) struct Session {
     mode: RpcMode,
     /// The worker's number, which selects its connection.
     number: usize,
-    /// Number of loaded keys.
-    keys: u64,
+    workers: usize,
+    data: DataSet,
     values: Values,
     prng: Prng,
 }
@@ -41,15 +43,17 @@ impl Session {
         client: &Rc<Tikv>,
         mode: RpcMode,
         count: usize,
-        keys: u64,
+        data: impl Into<DataSet>,
         prng: &mut Prng,
     ) -> impl Iterator<Item = Session> {
-        let values = Values::new(prng);
+        let data = data.into();
+        let values = Values::new(prng, data.value_bytes);
         (0..count).map(move |number| Session {
             client: Rc::clone(client),
             mode,
             number,
-            keys,
+            workers: count,
+            data,
             values: values.clone(),
             prng: prng.fork(),
         })
@@ -61,7 +65,25 @@ impl Session {
     }
 
     pub(crate) fn random_key(&mut self, prefix: &[u8; 8]) -> Bytes {
-        data::key(prefix, self.prng.below(self.keys))
+        data::key(prefix, self.data.draw(&mut self.prng))
+    }
+
+    /// Returns the number of a key that no other worker writes, near a random one. There must be a key for each worker.
+    fn own_key_number(&mut self) -> u64 {
+        let workers = self.workers as u64;
+        let groups = (self.data.keys / workers).max(1);
+        self.data.draw(&mut self.prng) / workers % groups * workers + self.number as u64
+    }
+
+    /// Checks the value of a loaded key, which is empty if the key is missing.
+    fn check_value(&self, value: &[u8]) -> Result<()> {
+        let (found, expected) = (value.len(), self.data.value_bytes);
+        ensure!(found > 0, MISSING_KEY);
+        ensure!(
+            found == expected,
+            "a value has {found} bytes instead of {expected}; run without --no-load, or with the --value-bytes that were loaded"
+        );
+        Ok(())
     }
 
     pub(crate) fn random_value(&mut self, bytes: usize) -> Bytes {

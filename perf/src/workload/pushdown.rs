@@ -13,7 +13,7 @@ use proto::tipb::{self, ExecType, Executor, Expr, ExprType, ScalarFuncSig};
 
 use crate::client::tikv::{RpcMode, Tikv};
 use crate::load::{Completion, Worker};
-use crate::workload::data::scan_range;
+use crate::workload::data::DataSet;
 use crate::workload::{Session, txn};
 
 /// `t`, a table id that TiDB never allocates, and `_r`.
@@ -37,11 +37,11 @@ pub(crate) struct PushdownWorker {
 }
 
 impl PushdownWorker {
-    /// Returns `workers` workers on `rows` rows, which read at the timestamp `snapshot`.
+    /// Returns `workers` workers, which read at the timestamp `snapshot`.
     pub(crate) fn workers(
         client: &Rc<Tikv>,
         workers: usize,
-        (rows, snapshot): (u64, u64),
+        (rows, snapshot): (DataSet, u64),
         prng: &mut Prng,
     ) -> Vec<PushdownWorker> {
         let worker = |session| PushdownWorker { session, plans: plans(), snapshot };
@@ -52,7 +52,7 @@ impl PushdownWorker {
 impl Worker for PushdownWorker {
     async fn run_once(&mut self) -> Result<Completion> {
         let (session, start_ts) = (&mut self.session, self.snapshot);
-        let ids = scan_range(&mut session.prng, session.keys, ROWS).collect();
+        let ids = session.data.draw_range(&mut session.prng, ROWS).collect();
         let plan = &self.plans[session.prng.below(self.plans.len() as u64) as usize];
         let request = |ids: Vec<u64>| {
             let end = [&row_key(ids[ids.len() - 1])[..], &[0]].concat().into();
@@ -87,7 +87,7 @@ fn ordered(value: u64) -> [u8; 8] {
     (value | 1 << 63).to_be_bytes()
 }
 
-fn row_key(id: u64) -> Bytes {
+pub(super) fn row_key(id: u64) -> Bytes {
     [ROW_PREFIX, &ordered(id)].concat().into()
 }
 

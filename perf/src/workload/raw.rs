@@ -16,7 +16,7 @@ use crate::client::http2::{self, BATCH, GrpcConnection};
 use crate::client::tikv::{OnBusy, RegionRequest, RpcMode, Tikv};
 use crate::load::{self, Completion, Worker};
 use crate::workload::Session;
-use crate::workload::data::{KEY_BYTES, RAW, VALUE_BYTES, block_samples, key};
+use crate::workload::data::{DataSet, KEY_BYTES, RAW, block_samples, key};
 
 /// A raw operation and how it is sent.
 pub(crate) type RawWorkload = (RawOperation, RpcMode);
@@ -51,15 +51,15 @@ pub(crate) struct RawWorker {
 }
 
 impl RawWorker {
-    /// Returns `workers` workers with `operations` operations each, on `keys` keys.
+    /// Returns `workers` workers with `operations` operations each.
     pub(crate) fn workers(
         client: &Rc<Tikv>,
         (operation, mode): RawWorkload,
         (workers, operations): (usize, usize),
-        keys: u64,
+        data: impl Into<DataSet>,
         prng: &mut Prng,
     ) -> Vec<RawWorker> {
-        let sessions = Session::many(client, mode, workers, keys, prng);
+        let sessions = Session::many(client, mode, workers, data, prng);
         sessions.map(|session| RawWorker { session, operation, operations, on_busy: OnBusy::Retry }).collect()
     }
 
@@ -95,16 +95,13 @@ impl Worker for RawWorker {
         let accepted = match self.operation {
             RawOperation::Get => {
                 let responses = self.send(|session| get_request(session.random_key(RAW))).await?;
-                for response in &responses {
-                    ensure!(!response.not_found, super::MISSING_KEY);
-                    let is_valid = response.value.len() == VALUE_BYTES;
-                    ensure!(is_valid, "get returned a missing or wrong-sized value: {response:?}");
-                }
+                responses.iter().try_for_each(|response| self.session.check_value(&response.value))?;
                 responses.len()
             }
             RawOperation::Put => {
-                let put =
-                    |session: &mut Session| put_request(session.random_key(RAW), session.random_value(VALUE_BYTES));
+                let put = |session: &mut Session| {
+                    put_request(session.random_key(RAW), session.random_value(session.data.value_bytes))
+                };
                 let responses = self.send(put).await?;
                 for response in &responses {
                     ensure!(response.error.is_empty(), "raw put failed: {}", response.error);
@@ -150,7 +147,8 @@ pub(crate) async fn write_all(
     prng: &mut Prng,
 ) -> Result<()> {
     let batch = (LOAD_BATCH_BYTES / (KEY_BYTES + value_bytes)).max(1);
-    let loaders = Session::many(client, RpcMode::Batched, LOADERS, count, prng).map(|mut session| async move {
+    let data = DataSet::from(count).with_value_bytes(value_bytes);
+    let loaders = Session::many(client, RpcMode::Batched, LOADERS, data, prng).map(|mut session| async move {
         for first in ((session.number * batch) as u64..count).step_by(LOADERS * batch) {
             let pair =
                 |number| KvPair { key: key(number), value: session.random_value(value_bytes), ..Default::default() };

@@ -28,23 +28,24 @@ use proto::kvrpcpb::{
 
 use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::load::{self, Completion, Worker};
-use crate::workload::data::{VALUE_BYTES, key, scan_range};
+use crate::workload::data::{DataSet, key};
 use crate::workload::{Session, scan_across_regions};
 
 pub(crate) use contended::{check_accounts, check_counters, counter_sum};
 
 /// Prefixes of the keys of the two regions.
 pub(crate) const REGION_A: &[u8; 8] = b"txnkey-a";
-const REGION_B: &[u8; 8] = b"txnkey-b";
+pub(super) const REGION_B: &[u8; 8] = b"txnkey-b";
 /// A split key after all keys of the second region.
 const AFTER: &[u8] = b"txnkey-c";
 /// Keys per batch get, and rows per scan.
 pub(crate) const BATCH_KEYS: usize = 10;
 pub(crate) const SCAN_ROWS: u32 = 100;
 
-/// Concurrent transactions while loading keys, and keys per transaction.
+/// Concurrent transactions while loading keys, and the most keys and value bytes per transaction.
 const LOADERS: usize = 8;
-const LOAD_KEYS: u64 = 100;
+const LOAD_KEYS: usize = 100;
+const LOAD_BYTES: usize = 1 << 20;
 const LOCK_TTL_MILLIS: u64 = 3000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumIter)]
@@ -85,7 +86,6 @@ enum CommitMode {
 pub(crate) struct TxnWorker {
     session: Session,
     kind: Kind,
-    workers: usize,
     /// The read timestamp of the read-only workloads.
     snapshot: u64,
     /// Committed counter increments, shared by all workers.
@@ -93,28 +93,22 @@ pub(crate) struct TxnWorker {
 }
 
 impl TxnWorker {
-    /// Returns `workers` workers on `keys` keys per region, which read at the timestamp `snapshot`.
+    /// Returns `workers` workers, with `data` in each region, which read at the timestamp `snapshot`.
     pub(crate) fn workers(
         client: &Rc<Tikv>,
         kind: Kind,
         workers: usize,
-        (keys, snapshot): (u64, u64),
+        (data, snapshot): (impl Into<DataSet>, u64),
         prng: &mut Prng,
     ) -> Vec<TxnWorker> {
         let increments = Rc::default();
-        let worker = |session| TxnWorker { session, kind, workers, snapshot, increments: Rc::clone(&increments) };
-        Session::many(client, RpcMode::Unary, workers, keys, prng).map(worker).collect()
+        let worker = |session| TxnWorker { session, kind, snapshot, increments: Rc::clone(&increments) };
+        Session::many(client, RpcMode::Unary, workers, data, prng).map(worker).collect()
     }
 
     /// Returns the shared count of committed counter increments.
     pub(crate) fn increments(&self) -> Rc<Cell<u64>> {
         Rc::clone(&self.increments)
-    }
-
-    /// Returns a random key number from this worker's partition.
-    fn own_key_number(&mut self) -> u64 {
-        let (workers, session) = (self.workers as u64, &mut self.session);
-        session.prng.below((session.keys / workers).max(1)) * workers + session.number as u64
     }
 
     /// Sends a request to the region of the unencoded `key`.
@@ -126,19 +120,19 @@ impl TxnWorker {
         let key = self.session.random_key(REGION_A);
         let request = GetRequest { key: key.clone(), version: self.snapshot, ..Default::default() };
         let response = self.send(&key, request).await?;
-        ensure!(!response.not_found, super::MISSING_KEY);
-        ensure!(response.value.len() == VALUE_BYTES, "get returned a missing or wrong-sized value: {response:?}");
+        ensure!(response.error.is_none(), "a get failed: {:?}", response.error);
+        self.session.check_value(&response.value)?;
         Ok(Completion::now(1))
     }
 
     async fn batch_get(&mut self) -> Result<Completion> {
         let keys: Vec<_> = (0..BATCH_KEYS).map(|_| self.session.random_key(REGION_A)).collect();
-        read_keys(&self.session.client, self.session.route(), keys, self.snapshot).await?;
+        read_keys(&self.session, keys, self.snapshot).await?;
         Ok(Completion::now(1))
     }
 
     async fn scan(&mut self) -> Result<Completion> {
-        let rows = scan_range(&mut self.session.prng, self.session.keys, SCAN_ROWS.into());
+        let rows = self.session.data.draw_range(&mut self.session.prng, SCAN_ROWS.into());
         scan_across_regions(REGION_A, rows, async |key, limit| {
             let request = ScanRequest { start_key: key.clone(), limit, version: self.snapshot, ..Default::default() };
             let response = self.send(&key, request).await?;
@@ -158,7 +152,7 @@ impl TxnWorker {
         pair: &(Bytes, Bytes),
         txn_keys: (&Bytes, &[Bytes]),
     ) -> Result<Option<PrewriteResponse>> {
-        let request = prewrite_request(commit_mode, start_version, std::slice::from_ref(pair), txn_keys);
+        let request = prewrite_request(commit_mode, start_version, vec![put(pair.clone())], txn_keys);
         check_prewrite(commit_mode, start_version, self.send(&pair.0, request).await?)
     }
 
@@ -169,8 +163,8 @@ impl TxnWorker {
     }
 
     async fn one_phase(&mut self) -> Result<Completion> {
-        let key = key(REGION_A, self.own_key_number());
-        let value = self.session.random_value(VALUE_BYTES);
+        let key = key(REGION_A, self.session.own_key_number());
+        let value = self.session.random_value(self.session.data.value_bytes);
         let start = self.session.client.timestamp().await?;
         let written = self.prewrite(CommitMode::OnePhase, start, &(key.clone(), value), (&key, &[])).await?;
         written.map(|_| Completion::now(1)).ok_or_else(unexpected_conflict)
@@ -178,9 +172,9 @@ impl TxnWorker {
 
     /// Commits one key in each of two regions.
     async fn two_regions(&mut self, commit_mode: CommitMode) -> Result<Completion> {
-        let number = self.own_key_number();
+        let number = self.session.own_key_number();
         let (one, other) = (key(REGION_A, number), key(REGION_B, number));
-        let value = self.session.random_value(VALUE_BYTES);
+        let value = self.session.random_value(self.session.data.value_bytes);
         let start = self.session.client.timestamp().await?;
         let (pairs, others) = ([(one.clone(), value.clone()), (other.clone(), value)], [other.clone()]);
         let txn_keys = (&one, &others[..]);
@@ -211,11 +205,12 @@ impl TxnWorker {
 
     /// Writes this worker's share of the keys of both regions, with one transaction per batch and region.
     async fn load(mut self) -> Result<()> {
-        let (offset, keys) = (self.session.number as u64 * LOAD_KEYS, self.session.keys);
+        let batch = self.session.data.values_in(LOAD_BYTES, LOAD_KEYS);
+        let (offset, keys) = ((self.session.number * batch) as u64, self.session.data.keys);
         for prefix in [REGION_A, REGION_B] {
-            for first in (offset..keys).step_by(self.workers * LOAD_KEYS as usize) {
-                let pair = |number| (key(prefix, number), self.session.random_value(VALUE_BYTES));
-                let pairs: Vec<_> = (first..keys.min(first + LOAD_KEYS)).map(pair).collect();
+            for first in (offset..keys).step_by(self.session.workers * batch) {
+                let pair = |number| (key(prefix, number), self.session.random_value(self.session.data.value_bytes));
+                let pairs: Vec<_> = (first..keys.min(first + batch as u64)).map(pair).collect();
                 write_pairs(&self.session.client, self.session.route(), pairs).await?;
             }
         }
@@ -238,26 +233,24 @@ impl Worker for TxnWorker {
     }
 }
 
-/// Returns the prewrite of `pairs`, which are in one region, for a transaction with these primary and other keys.
+fn put((key, value): (Bytes, Bytes)) -> Mutation {
+    Mutation { op: Op::Put as i32, key, value, ..Default::default() }
+}
+
+/// Returns the prewrite of `mutations`, which are in one region, for a transaction with these primary and other keys.
 fn prewrite_request(
     commit_mode: CommitMode,
     start_version: u64,
-    pairs: &[(Bytes, Bytes)],
+    mutations: Vec<Mutation>,
     (primary_lock, others): (&Bytes, &[Bytes]),
 ) -> PrewriteRequest {
-    let is_primary = pairs.iter().any(|(key, _)| key == primary_lock);
-    let put = |(key, value): &(Bytes, Bytes)| Mutation {
-        op: Op::Put as i32,
-        key: key.clone(),
-        value: value.clone(),
-        ..Default::default()
-    };
+    let is_primary = mutations.iter().any(|mutation| mutation.key == primary_lock);
     PrewriteRequest {
-        mutations: pairs.iter().map(put).collect(),
         primary_lock: primary_lock.clone(),
         start_version,
         lock_ttl: LOCK_TTL_MILLIS,
-        txn_size: (pairs.len() + others.len()) as u64,
+        txn_size: (mutations.len() + others.len()) as u64,
+        mutations,
         min_commit_ts: start_version + 1,
         use_async_commit: commit_mode != CommitMode::TwoPhase,
         secondaries: if is_primary && commit_mode == CommitMode::Async { others.to_vec() } else { Vec::new() },
@@ -286,33 +279,44 @@ fn check_prewrite(
 
 /// Writes `pairs` with one 1PC per region.
 pub(super) async fn write_pairs(client: &Tikv, route: (usize, RpcMode), pairs: Vec<(Bytes, Bytes)>) -> Result<()> {
+    write_mutations(client, route, pairs.into_iter().map(put).collect()).await
+}
+
+/// Commits `mutations` with one 1PC per region.
+pub(super) async fn write_mutations(client: &Tikv, route: (usize, RpcMode), mutations: Vec<Mutation>) -> Result<()> {
     let start = client.timestamp().await?;
-    let request =
-        |pairs: Vec<(Bytes, Bytes)>| prewrite_request(CommitMode::OnePhase, start, &pairs, (&pairs[0].0, &[]));
-    for response in client.send_by_region(route, pairs, |(key, _)| memcomparable(key).into(), request).await? {
+    let request = |mutations: Vec<Mutation>| {
+        let primary = mutations[0].key.clone();
+        prewrite_request(CommitMode::OnePhase, start, mutations, (&primary, &[]))
+    };
+    for response in client.send_by_region(route, mutations, |next| memcomparable(&next.key).into(), request).await? {
         check_prewrite(CommitMode::OnePhase, start, response)?.ok_or_else(unexpected_conflict)?;
     }
     Ok(())
 }
 
 /// Reads loaded keys at the timestamp `version`, with one batch get per region.
-async fn read_keys(client: &Tikv, route: (usize, RpcMode), keys: Vec<Bytes>, version: u64) -> Result<()> {
+async fn read_keys(session: &Session, keys: Vec<Bytes>, version: u64) -> Result<()> {
     let request = |keys| BatchGetRequest { keys, version, ..Default::default() };
-    for response in client.send_by_region(route, keys, |key| memcomparable(key).into(), request).await? {
+    for response in
+        session.client.send_by_region(session.route(), keys, |key| memcomparable(key).into(), request).await?
+    {
         // A duplicate key may be returned once or twice.
-        let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.value.len() == VALUE_BYTES);
+        let is_valid = !response.pairs.is_empty() && response.pairs.iter().all(|pair| pair.error.is_none());
         ensure!(is_valid, "unexpected batch get response: {response:?}");
+        response.pairs.iter().try_for_each(|pair| session.check_value(&pair.value))?;
     }
     Ok(())
 }
 
-fn unexpected_conflict() -> anyhow::Error {
-    anyhow!("unexpected write conflict on a key that only one worker writes")
+pub(super) fn unexpected_conflict() -> anyhow::Error {
+    anyhow!("another run writes the benchmark's keys, or an interrupted one has left locks, which --clean-up removes")
 }
 
-/// Splits off two regions, loads `keys` keys into each, and reads the first region to warm the cache. Returns the
+/// Splits off two regions, loads `data` into each, and reads the first region to warm the cache. Returns the
 /// timestamp of that read.
-pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Result<u64> {
+pub(crate) async fn prepare(client: &Rc<Tikv>, data: impl Into<DataSet>, prng: &mut Prng) -> Result<u64> {
+    let data = data.into();
     for split_key in [&REGION_A[..], REGION_B, AFTER] {
         let split_key = Bytes::copy_from_slice(split_key);
         if client.region_bounds(&memcomparable(&split_key)).await?.0 == memcomparable(&split_key) {
@@ -321,16 +325,18 @@ pub(crate) async fn prepare(client: &Rc<Tikv>, keys: u64, prng: &mut Prng) -> Re
         let request = SplitRegionRequest { split_keys: vec![split_key.clone()], ..Default::default() };
         client.send((0, RpcMode::Unary), &memcomparable(&split_key), request).await?;
     }
-    let writers = TxnWorker::workers(client, Kind::OnePhase, LOADERS, (keys, 0), prng);
+    let writers = TxnWorker::workers(client, Kind::OnePhase, LOADERS, (data, 0), prng);
     load::all(writers.into_iter().map(|writer| writer.load())).await?;
     let region = async |prefix| client.region_id(&memcomparable(&key(prefix, 0))).await;
     if region(REGION_A).await? == region(REGION_B).await? {
         bail!("failed to split the transactional keys into two regions");
     }
     let version = client.timestamp().await?;
-    for first in (0..keys).step_by(LOAD_KEYS as usize) {
-        let keys = (first..keys.min(first + LOAD_KEYS)).map(|number| key(REGION_A, number)).collect();
-        read_keys(client, (0, RpcMode::Unary), keys, version).await?;
+    let reader = Session::many(client, RpcMode::Unary, 1, data, prng).next().expect("one session");
+    let batch = data.values_in(LOAD_BYTES, LOAD_KEYS);
+    for first in (0..data.keys).step_by(batch) {
+        let keys = (first..data.keys.min(first + batch as u64)).map(|number| key(REGION_A, number)).collect();
+        read_keys(&reader, keys, version).await?;
     }
     Ok(version)
 }
