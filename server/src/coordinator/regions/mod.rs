@@ -66,13 +66,13 @@ impl LocalRegions {
         self.map.borrow_mut().reserve(region, target)
     }
 
-    /// Reserves the cheapest migration that evens out the region counts.
+    /// Reserves the cheapest migrations that even out the region counts.
     pub(super) fn reserve_balancing(
         &self,
         is_idle: bool,
         cost: impl Fn(RegionId, ShardId) -> Option<u64>,
-    ) -> Option<MigrationTicket> {
-        self.map.borrow_mut().next_balancing_migration(is_idle, cost)
+    ) -> Vec<MigrationTicket> {
+        self.map.borrow_mut().next_balancing_migrations(is_idle, cost)
     }
 
     /// Reserves a migration away from a draining shard.

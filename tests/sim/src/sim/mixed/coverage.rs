@@ -27,6 +27,7 @@ pub const RARE_STATES: &[&str] = &[
     "destruction during a size scan",
     "external storage fails",
     "garbage estimated from properties",
+    "group of migrations",
     "idle cluster with a cut link",
     "import during a GC sweep",
     "import that a replica has not confirmed",
