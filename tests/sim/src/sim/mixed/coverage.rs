@@ -72,6 +72,7 @@ pub const RARE_STATES: &[&str] = &[
     "write blocked by a shared lock",
     "write during an incremental scan",
     "write throttled for a follower",
+    "writes wait for the next round of a busy shard",
 ];
 
 /// The pairs of switches and the rare states of some runs.
