@@ -59,6 +59,9 @@ pub(crate) struct Balancer {
     wake: executor::Notify,
     /// The last search found a migration that was due but not possible.
     is_blocked: Cell<bool>,
+    /// No migration of the last group has succeeded. An attempt wakes its region and may transfer the leadership, so they
+    /// go one at a time until one succeeds.
+    is_failing: Cell<bool>,
     /// Completed migrations, by cause.
     moves_total: [Cell<u64>; Cause::ALL.len()],
 }
@@ -121,7 +124,8 @@ fn next_migrations(coordinator: &Coordinator) -> Option<(Vec<MigrationTicket>, C
     if let Some(ticket) = draining {
         return Some((vec![ticket], Cause::Drain));
     }
-    let group = coordinator.regions.reserve_balancing(policy.is_node_idle(), |region, target| {
+    let is_single = coordinator.balancer.is_failing.get();
+    let group = coordinator.regions.reserve_balancing(policy.is_node_idle(), is_single, |region, target| {
         coordinator.balancer.is_blocked.set(true);
         let stays = coordinator.merges.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
         if stays { None } else { policy.migration_cost(now, region, target) }
@@ -181,6 +185,7 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
         if group.len() > 1 {
             base::rare::reached("group of migrations");
         }
+        balancer.is_failing.set(true);
         if join_all(group.iter().map(|ticket| run_migration(&coordinator, ticket, cause))).await.contains(&None) {
             return;
         }
@@ -196,6 +201,7 @@ async fn run_migration(coordinator: &Coordinator, ticket: &MigrationTicket, caus
     match result {
         Ok(()) => {
             tracing::debug!(?ticket, ?cause, "migrated a region");
+            balancer.is_failing.set(false);
             balancer.moves_total[cause as usize].update(|total| total + 1);
             balancer.policy.borrow_mut().record_migration(executor::now(), ticket.region);
         }

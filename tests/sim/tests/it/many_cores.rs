@@ -44,6 +44,13 @@ fn cores_come_to_rest_soon_after_many_splits() {
     }
 }
 
+#[test]
+fn regions_that_may_not_migrate_try_one_at_a_time() {
+    // An attempt asks every 20 ms.
+    let refusals = cluster(0, 3).refuse_many_migrations();
+    assert!((1..=50).contains(&refusals), "{refusals} per second");
+}
+
 fn assert_failover(seeds: std::ops::Range<u64>, activity: Activity) {
     let times = Vec::from_iter(seeds.map(|seed| cluster(seed, 3).hang_one_core(seed as usize % 4, activity)));
     println!("{times:?}");
