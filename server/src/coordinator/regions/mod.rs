@@ -66,19 +66,13 @@ impl LocalRegions {
         self.map.borrow_mut().reserve(region, target)
     }
 
-    /// Reserves the cheapest migrations that even out the region counts: a group, or only one if `is_single`.
+    /// Reserves the cheapest migration that evens out the region counts.
     pub(super) fn reserve_balancing(
         &self,
         is_idle: bool,
-        is_single: bool,
         cost: impl Fn(RegionId, ShardId) -> Option<u64>,
-    ) -> Vec<MigrationTicket> {
-        let mut map = self.map.borrow_mut();
-        let mut group = map.next_balancing_migrations(is_idle, cost);
-        if is_single && !group.is_empty() {
-            group.drain(1..).for_each(|ticket| map.release(&ticket));
-        }
-        group
+    ) -> Option<MigrationTicket> {
+        self.map.borrow_mut().next_balancing_migration(is_idle, cost)
     }
 
     /// Reserves a migration away from a draining shard.
