@@ -52,6 +52,10 @@ def test_a_raw_mix_writes_values_of_the_given_size_and_deletes_only_its_own_keys
 
 def test_a_transactional_mix_runs_after_the_locks_of_an_interrupted_run_are_cleaned_up(start, tmp_path):
     with start("perf-txn") as cluster:
+        others = [b"txnkey-a", TXN_KEY + b"!", b"txnkey-account12", b"txnkey-ct_r12345678", b"zebra"]
+        ts = cluster.timestamps(2)
+        cluster.client(b"").ask(calls.prewrite(ts, *map(calls.put, others)))
+        cluster.client(b"").ask(calls.commit(ts, ts + 1, *others))
         cluster.client(TXN_KEY).ask(calls.prewrite(cluster.timestamps(1), calls.put(TXN_KEY)))
         assert "--clean-up" in refusal(cluster, "txn-mixed")
         assert "deleted" in refusal(cluster, "txn-mixed --clean-up")
@@ -59,8 +63,9 @@ def test_a_transactional_mix_runs_after_the_locks_of_an_interrupted_run_are_clea
         assert result["read_latency_micros"]["p50"] > 0 and result["write_latency_micros"]["p50"] > 0
         assert len(cluster.client(TXN_KEY).ask(calls.get(TXN_KEY, calls.MAX)).value) == 100_000
         run(cluster, tmp_path, "pushdown --clean-up")
-        for first in b"", b"txnkey-a", b"txnkey-b", b"txnkey-c":
-            assert cluster.client(first).ask(calls.scan(first, b"", calls.MAX)) == kv.ScanResponse()
+        firsts = b"", b"txnkey-a", b"txnkey-b", b"txnkey-c"
+        scans = [cluster.client(first).ask(calls.scan(first, b"", calls.MAX)) for first in firsts]
+        assert [pair.key for scan in scans for pair in scan.pairs] == others
 
 
 def has_name(thread, name):
