@@ -116,6 +116,8 @@ parser.add_argument("--dumps", type=Path, default=ROOT / "target" / "costs", hel
 options = parser.parse_args()
 if unknown := set(options.only.split(",")) - set(CASES):
     parser.error(f"there is no case {', '.join(sorted(unknown))}; use {', '.join(CASES)}")
+if "get-after-locks" in options.only.split(",") and "transaction" not in options.only.split(","):
+    parser.error("get-after-locks needs the case transaction, which leaves the released locks")
 if options.baseline and not options.baseline.is_file():
     parser.error(f"the baseline {options.baseline} is not a file")
 chosen = [name for name in CASES if name in options.only.split(",")]
