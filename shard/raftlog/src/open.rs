@@ -530,6 +530,15 @@ impl<'a> Replay<'a> {
                 _ => {}
             }
         }
+        // A lost removal leaves nothing in the engine but its event number. Without that, the engine is an older copy.
+        let event = self.engine.last_event;
+        if event > self.index.last_event.max(linked.last_event) {
+            for (region, log) in &self.index.peers {
+                if log.truncated.index > 0 && !log.is_corrupt() && !self.engine.peers.contains_key(region) {
+                    evidence.push(format!("the engine removed {region:?} by event {event}, which the log lacks"));
+                }
+            }
+        }
     }
 
     fn recovered_peer(&mut self, region: RegionId) -> RecoveredPeer {

@@ -184,6 +184,26 @@ fn without_a_seal_only_the_engine_reveals_a_lost_last_block() {
 }
 
 #[test]
+fn the_engine_reveals_an_unsealed_removal_that_is_lost() {
+    let mut driver = sealed(false);
+    let (region, peer) = (RegionId(1), PeerId(10));
+    driver.last_event += 1;
+    let removal = lifecycle(driver.last_event, LifecycleKind::Destroyed, vec![LogEffect::End { region, peer }]);
+    driver.append(Record::Lifecycle(removal));
+    assert!(driver.commit(false));
+    let newest = blocks(&driver.disk).pop().expect("blocks");
+    let others = [2, 3].map(|region| (RegionId(region), (PeerId(region * 10), 5)));
+    for (last_event, is_corrupt) in [(driver.last_event - 1, false), (driver.last_event, true)] {
+        let disk = driver.disk.after_power_loss(Survival::None, 0);
+        disk.corrupt(&newest.name, newest.at + 60, &[0xA5; 8]);
+        let engine = EngineState { peers: others.into(), last_event, ahead_of: None };
+        let (_, recovered) = open(&disk, &engine).expect("opens");
+        assert_eq!(recovered.corruption.is_some(), is_corrupt, "the engine is at event {last_event}");
+        assert_eq!(recovered.peers[&region].is_corrupt, is_corrupt);
+    }
+}
+
+#[test]
 fn accepting_corruption_marks_peers_and_makes_the_log_writable() {
     let sealed = sealed(true);
     let all = blocks(&sealed.disk);
