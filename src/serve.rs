@@ -1,6 +1,7 @@
 //! `basalt serve`: runs a storage node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use basalt::config::ServeArgs;
@@ -48,6 +49,11 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
     let cores = sizing.cores;
     let fault_label = executor::LogFault::injected().map(|fault| (FAULT_LABEL.to_owned(), fault.to_owned()));
     let (listen, status_listen) = config.listen_addresses()?;
+    let mut shard = sizing.shard.clone();
+    // Epoll's timers count whole milliseconds, which would hold writes for too long. A fixed limit replaces the spacing.
+    if io.kind == executor::IoKind::Epoll || config.log_writes_per_second != 0 {
+        shard.round_spacing.interval_max = Duration::ZERO;
+    }
     let node_config = NodeConfig {
         listen,
         advertise: config.advertise_addr.clone(),
@@ -62,7 +68,7 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: config.api(),
         labels: config.labels.clone().into_iter().chain(fault_label).collect(),
-        shard: sizing.shard.clone(),
+        shard,
         service: sizing.service,
         snapshots: config.snapshots(),
         log: sizing.log.clone(),

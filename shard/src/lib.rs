@@ -85,7 +85,7 @@ pub use state::taps::AppliedWrite;
 pub use state::write::PendingWrite;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
-    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, ShardConfig, SnapshotConfig,
+    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, RoundSpacing, ShardConfig, SnapshotConfig,
 };
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::injected_bug::InjectedBug;

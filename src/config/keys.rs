@@ -455,7 +455,8 @@ keys! {
     #[key("basalt.max-connections", "integer")]
     max_connections: u64 = 0,
     /// Limit on the Raft log writes of all cores together. Writes above 128 KiB are exempt, and none waits for more than
-    /// 50 ms. With 0, the node sets a limit only while its writes queue at the disk.
+    /// 50 ms. With 0, a busy shard spaces its writes by up to 0.8 ms, and the node sets a limit only while its writes queue
+    /// at the disk.
     #[key("basalt.log-writes-per-second", "integer")]
     log_writes_per_second: u64 = 0,
     /// Disk bandwidth per node for background work, with flushes and compactions but not imports; at least 1 MiB,

@@ -80,6 +80,10 @@ pub struct LogConfig {
     /// Idle time after a commit until [`RaftLog::seal`] is due.
     #[default(Duration::from_millis(10))]
     pub seal_after: Duration,
+    /// The least time between two seals. Without it, commits that come a little more than `seal_after` apart would each
+    /// cost two writes.
+    #[default(Duration::from_secs(1))]
+    pub seal_interval: Duration,
     /// Number of index runs above which [`RaftLog::flushed`] drops the runs of flushed entries. A run locates
     /// consecutive entries of one peer and takes 48 bytes.
     #[default(1 << 18)]
@@ -188,7 +192,7 @@ impl<D: Disk> RaftLog<D> {
     pub fn next_seal(&self) -> Option<Instant> {
         let state = self.state.borrow();
         let due = !state.sealed && state.pending_bytes() == 0 && state.check().is_ok();
-        due.then(|| state.last_write + self.config.seal_after)
+        due.then(|| (state.last_write + self.config.seal_after).max(state.no_seal_until))
     }
 
     /// Returns the size of all segment files, including spares.

@@ -115,6 +115,7 @@ pub(crate) struct State<F> {
     /// Whether a later block proves that the last block with records is durable.
     pub(crate) sealed: bool,
     pub(crate) last_write: Instant,
+    pub(crate) no_seal_until: Instant,
 }
 
 impl<F> State<F> {
@@ -144,6 +145,7 @@ impl<F> State<F> {
             error: None,
             sealed: true,
             last_write: Instant(0),
+            no_seal_until: Instant(0),
         }
     }
 
@@ -456,6 +458,9 @@ impl<D: Disk> RaftLog<D> {
             mark.store(sequence, Ordering::Relaxed);
         }
         state.last_write = self.disk.now();
+        if flags == Some(Flags::SEAL) {
+            state.no_seal_until = state.last_write + self.config.seal_interval;
+        }
         Ok(CommitStats { sequence, bytes, writes })
     }
 

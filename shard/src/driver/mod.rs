@@ -13,4 +13,5 @@ pub(crate) mod raft_loop;
 pub(crate) mod recovery;
 pub(crate) mod replay;
 pub(crate) mod retire;
-pub(crate) mod sst_gate;
+pub(crate) mod spacing;
+mod sst_gate;

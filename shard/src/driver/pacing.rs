@@ -2,14 +2,19 @@
 //!
 //! A round costs every replica a wake-up, socket calls and a durable write, which is far more than a small write costs.
 //! While no entry of the last round is committed, new writes therefore gather in the inbox. A write that finds no round
-//! in flight does not wait, and neither do those of a sole voter, whose log write commits the round.
+//! in flight does not wait for one, and neither do those of a sole voter, whose log write commits the round.
 //!
 //! The wait is bounded by a multiple of the round's own log write, which also grows when the machine is short of CPU.
 //! Rounds to distant followers thus still overlap, and a region without a quorum does not hold up the others.
+//!
+//! A busy shard also [spaces](super::spacing) its rounds.
 
 use std::time::Duration;
 
 use base::{Instant, RegionId};
+
+use crate::driver::spacing::Spacer;
+use crate::types::RoundSpacing;
 
 /// After a round's log write, new writes wait at most this many times as long as that took.
 const WAIT_PER_LOG_WRITE: u32 = 2;
@@ -20,6 +25,7 @@ const WAIT_MAX: Duration = Duration::from_millis(2);
 /// The last replication round of a shard.
 #[derive(Default)]
 pub(crate) struct Pacer {
+    spacer: Spacer,
     round: Round,
     /// The region and index of each entry that the round has proposed.
     entries: Vec<(RegionId, u64)>,
@@ -30,16 +36,22 @@ enum Round {
     #[default]
     Finished,
     /// The entries are not in the local log yet.
-    Proposed { at: Instant },
-    /// New writes wait for a commit, or `until` then.
-    Replicating { until: Instant },
+    Proposed { at: Instant, writes: u32 },
+    /// New writes wait for the `next` round. They then wait for a commit, or `until` then.
+    Replicating { next: Instant, until: Instant },
 }
 
 impl Pacer {
-    /// Adds an entry to the round. The first one after a log write starts a new round.
-    pub(crate) fn on_proposed(&mut self, region: RegionId, index: u64, now: Instant) {
-        if !matches!(self.round, Round::Proposed { .. }) {
-            self.round = Round::Proposed { at: now };
+    pub(crate) fn new(spacing: RoundSpacing) -> Pacer {
+        Pacer { spacer: Spacer::new(spacing), ..Pacer::default() }
+    }
+
+    /// Adds an entry with this many `writes` to the round. The first one after a log write starts a new round.
+    pub(crate) fn on_proposed(&mut self, region: RegionId, index: u64, writes: u32, now: Instant) {
+        if let Round::Proposed { writes: total, .. } = &mut self.round {
+            *total += writes;
+        } else {
+            self.round = Round::Proposed { at: now, writes };
             self.entries.clear();
         }
         self.entries.push((region, index));
@@ -47,15 +59,20 @@ impl Pacer {
 
     /// Records that the entries proposed so far became durable in the local log at `now`.
     pub(crate) fn on_logged(&mut self, now: Instant) {
-        if let Round::Proposed { at } = self.round {
-            self.round = Round::Replicating { until: now + (now.since(at) * WAIT_PER_LOG_WRITE).min(WAIT_MAX) };
+        if let Round::Proposed { at, writes } = self.round {
+            let next = at + self.spacer.on_round(writes, now.since(at), now);
+            self.round = Round::Replicating { next, until: now + (now.since(at) * WAIT_PER_LOG_WRITE).min(WAIT_MAX) };
         }
     }
 
     /// Returns until when new writes wait, or `None` if they may be proposed. `is_pending` tells whether an entry still
     /// waits for its quorum.
     pub(crate) fn held_until(&mut self, now: Instant, is_pending: impl Fn(RegionId, u64) -> bool) -> Option<Instant> {
-        let Round::Replicating { until } = self.round else { return None };
+        let Round::Replicating { next, until } = self.round else { return None };
+        if now < next {
+            base::rare::reached("writes wait for the next round of a busy shard");
+            return Some(next);
+        }
         if now < until && self.entries.iter().all(|(region, index)| is_pending(*region, *index)) {
             return Some(until);
         }
@@ -75,8 +92,8 @@ mod tests {
     /// Returns a pacer whose round has proposed to regions 1 and 2 at time 0, and was logged at `logged_micros`.
     fn replicating(logged_micros: u64) -> Pacer {
         let mut pacer = Pacer::default();
-        pacer.on_proposed(RegionId(1), 10, micros(0));
-        pacer.on_proposed(RegionId(2), 20, micros(0));
+        pacer.on_proposed(RegionId(1), 10, 1, micros(0));
+        pacer.on_proposed(RegionId(2), 20, 1, micros(0));
         pacer.on_logged(micros(logged_micros));
         pacer
     }
@@ -101,9 +118,20 @@ mod tests {
     }
 
     #[test]
+    fn writes_wait_for_the_next_round_of_a_busy_shard_although_the_last_is_committed() {
+        let mut pacer = Pacer::default();
+        for start in (0..600_000).step_by(1000) {
+            (1..=2).for_each(|region| pacer.on_proposed(RegionId(region), start, 5, micros(start)));
+            pacer.on_logged(micros(start + 200));
+        }
+        assert_eq!(pacer.held_until(micros(599_300), |_, _| false), Some(micros(599_600)));
+        assert_eq!(pacer.held_until(micros(599_600), |_, _| false), None);
+    }
+
+    #[test]
     fn new_round_forgets_the_entries_of_the_last() {
         let mut pacer = replicating(100);
-        pacer.on_proposed(RegionId(1), 11, micros(200));
+        pacer.on_proposed(RegionId(1), 11, 1, micros(200));
         pacer.on_logged(micros(300));
         assert_eq!(pacer.held_until(micros(300), |_, index| index == 11), Some(micros(500)));
     }

@@ -83,7 +83,7 @@ impl RaftLoop {
             shard: shard.clone(),
             log,
             ready,
-            pacer: Pacer::default(),
+            pacer: Pacer::new(shard.ctx.config.round_spacing),
             overtaker: Overtaker::new(ahead_of),
             flusher,
             gate,
@@ -188,9 +188,10 @@ impl RaftLoop {
         let (shard, ready) = (&self.shard, &mut self.ready);
         match input {
             Input::Propose { region, body, replies } => {
+                let writes = replies.count();
                 step_propose(shard, region, body, replies, ready);
                 if let Some(peer) = shard.peers.borrow().get(&region) {
-                    self.pacer.on_proposed(region, peer.raft.last_index(), executor::now());
+                    self.pacer.on_proposed(region, peer.raft.last_index(), writes, executor::now());
                 }
             }
             Input::Barrier { reply } => self.barriers.push(reply),

@@ -68,6 +68,8 @@ pub enum Retry {
 pub(crate) struct Responder {
     pub(crate) sender: oneshot::Sender<Result<WriteResponse, RegionError>>,
     pub(crate) retry: Retry,
+    /// The further client requests that share this write.
+    pub(crate) grouped: u32,
 }
 
 /// The requests that wait for one entry.
@@ -85,6 +87,11 @@ impl Replies {
 
     pub(crate) fn add(&mut self, reply: Responder) {
         self.joined.push(reply);
+    }
+
+    /// Returns the number of client requests.
+    pub(crate) fn count(&self) -> u32 {
+        std::iter::once(&self.first).chain(&self.joined).map(|reply| 1 + reply.grouped).sum()
     }
 
     /// Sends `result` to every request that is still waiting.
@@ -214,8 +221,8 @@ mod tests {
     fn every_request_of_an_entry_gets_the_result() {
         let (first, mut one) = oneshot::channel();
         let (second, mut other) = oneshot::channel();
-        let mut replies = Replies::new(Responder { sender: first, retry: Retry::Safe }, None);
-        replies.add(Responder { sender: second, retry: Retry::Safe });
+        let mut replies = Replies::new(Responder { sender: first, retry: Retry::Safe, grouped: 0 }, None);
+        replies.add(Responder { sender: second, retry: Retry::Safe, grouped: 0 });
         replies.respond(Err(RegionError::StaleCommand));
         for receiver in [&mut one, &mut other] {
             assert!(matches!(receiver.try_recv(), Ok(Some(Err(RegionError::StaleCommand)))));
@@ -226,9 +233,9 @@ mod tests {
     fn requests_that_share_an_entry_are_abandoned_separately() {
         let (first, mut safe) = oneshot::channel();
         let (second, mut raw) = oneshot::channel();
-        let mut replies = Replies::new(Responder { sender: first, retry: Retry::Safe }, Some(1));
+        let mut replies = Replies::new(Responder { sender: first, retry: Retry::Safe, grouped: 0 }, Some(1));
         assert!(!replies.has_unsafe());
-        replies.add(Responder { sender: second, retry: Retry::Unsafe { until: Instant::default() } });
+        replies.add(Responder { sender: second, retry: Retry::Unsafe { until: Instant::default() }, grouped: 0 });
         let left = replies.abandon(|retry| retry == Retry::Safe).expect("the raw write keeps waiting");
         assert!(matches!(safe.try_recv(), Ok(Some(Err(RegionError::Undetermined)))));
         assert!(matches!(raw.try_recv(), Ok(None)) && left.has_unsafe());

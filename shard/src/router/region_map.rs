@@ -8,7 +8,8 @@
 //!      └─────release───────┘
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
@@ -52,6 +53,10 @@ const INCOMING_SNAPSHOTS_MAX: usize = 32;
 
 /// A region below this size is cheap enough to move for a slight imbalance.
 const SMALL_REGION_BYTES: u64 = 2 << 20;
+
+/// The limits of a group of migrations. Its regions are all frozen until their data is copied.
+const GROUP_REGIONS_MAX: usize = 32;
+const GROUP_BYTES_MAX: u64 = 2 * SMALL_REGION_BYTES;
 
 /// Why an incoming snapshot is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -133,7 +138,7 @@ impl RegionMap {
             last_drained: RegionId(0),
         };
         let mut erase = Vec::new();
-        claims.sort_by_key(|claim| std::cmp::Reverse((claim.peer, claim.placement.migration_number)));
+        claims.sort_by_key(|claim| Reverse((claim.peer, claim.placement.migration_number)));
         for claim in claims {
             let is_destroyed = tombstones.get(&claim.region).is_some_and(|last| last.peer >= claim.peer);
             if is_destroyed || map.regions.contains_key(&claim.region) {
@@ -368,34 +373,57 @@ impl RegionMap {
         self.draining.insert(shard);
     }
 
-    /// Reserves a migration from the shard with the most regions to the one with the fewest, if they differ by at least
+    /// Reserves migrations from the shard with the most regions to the one with the fewest, if they differ by at least
     /// two. `cost` returns the load that a region would add to the target, or `None` to exclude it. Picks the region
     /// with the lowest cost, then the smallest. A difference of up to a tenth moves only small regions, and only while
     /// the node `is_idle`.
-    pub fn next_balancing_migration(
+    ///
+    /// The flushes are most of a small region's migration, so those without load go in groups, which share them.
+    pub fn next_balancing_migrations(
         &mut self,
         is_idle: bool,
         cost: impl Fn(RegionId, ShardId) -> Option<u64>,
-    ) -> Option<MigrationTicket> {
+    ) -> Vec<MigrationTicket> {
         if self.shards.len() < 2 {
-            return None;
+            return Vec::new();
         }
         let mut counts = self.region_counts();
         // Regions on an excluded shard stay there.
         counts.retain(|shard, _| self.shards.contains(shard));
-        let (&emptiest, &low) = counts.iter().min_by_key(|(shard, count)| (**count, **shard))?;
-        let (&fullest, &high) = counts.iter().max_by_key(|(shard, count)| (**count, std::cmp::Reverse(**shard)))?;
-        if high < low + 2 {
-            return None;
+        let lowest = counts.iter().min_by_key(|(shard, count)| (**count, **shard));
+        let highest = counts.iter().max_by_key(|(shard, count)| (**count, Reverse(**shard)));
+        let Some(((&emptiest, &low), (&fullest, &high))) =
+            lowest.zip(highest).filter(|((_, low), (_, high))| **high >= **low + 2)
+        else {
+            return Vec::new();
+        };
+        let pays =
+            |moved: usize, bytes| high - moved > (low + moved) * 11 / 10 || (is_idle && bytes < SMALL_REGION_BYTES);
+        let mut candidates: BinaryHeap<_> = self
+            .regions
+            .iter()
+            .filter(|(region, placement)| placement.shard == fullest && !self.is_reserved(**region))
+            .filter(|(_, placement)| pays(0, placement.bytes))
+            .filter_map(|(region, placement)| Some(Reverse((cost(*region, emptiest)?, placement.bytes, *region))))
+            .collect();
+        // A group takes neither shard past the mean, or regions would move twice.
+        let total: usize = counts.values().sum();
+        let wanted = (high - total.div_ceil(counts.len())).min(total / counts.len() - low).clamp(1, GROUP_REGIONS_MAX);
+        let (mut tickets, mut group_bytes) = (Vec::new(), 0);
+        while tickets.len() < wanted
+            && let Some(Reverse((cost, bytes, region))) = candidates.pop()
+        {
+            group_bytes += bytes;
+            let is_light = bytes < SMALL_REGION_BYTES && (cost == 0 || is_idle);
+            let fits = is_light && group_bytes <= GROUP_BYTES_MAX && pays(tickets.len(), bytes);
+            if fits || tickets.is_empty() {
+                tickets.extend(self.reserve(region, emptiest));
+            }
+            if !fits {
+                break;
+            }
         }
-        let candidates =
-            self.regions.iter().filter(|(region, placement)| placement.shard == fullest && !self.is_reserved(**region));
-        let pays = |bytes| high > low + low / 10 || (is_idle && bytes < SMALL_REGION_BYTES);
-        let costs = candidates
-            .filter(|(_, placement)| pays(placement.bytes))
-            .filter_map(|(region, placement)| cost(*region, emptiest).map(|cost| (cost, placement.bytes, *region)));
-        let (_, _, region) = costs.min()?;
-        self.reserve(region, emptiest)
+        tickets
     }
 }
 

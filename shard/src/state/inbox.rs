@@ -293,7 +293,7 @@ mod tests {
         let [mut first, mut second] = [1, 2].map(|region| {
             let (sender, receiver) = oneshot::channel();
             let body = Proposal::Admin(vec![0; 10 * region as usize].into());
-            inbox.propose(RegionId(region), body, Responder { sender, retry: Retry::Safe }, None, 0);
+            inbox.propose(RegionId(region), body, Responder { sender, retry: Retry::Safe, grouped: 0 }, None, 0);
             receiver
         });
         assert_eq!(inbox.bytes(), 30);
@@ -318,7 +318,7 @@ mod tests {
                 'w' => {
                     let op: WriteOp = WriteOp::Delete { cf: CfName::Default, key: "k".into() };
                     let body = Proposal::Write { data: EncodedWrite::new(&Header::default(), &[op]), is_valid: true };
-                    let reply = Responder { sender: oneshot::channel().0, retry: Retry::Safe };
+                    let reply = Responder { sender: oneshot::channel().0, retry: Retry::Safe, grouped: 0 };
                     inbox.propose(RegionId(1), body, reply, None, usize::MAX);
                 }
                 'a' => push(MessageType::MsgAppend),

@@ -31,6 +31,8 @@ pub struct WriteOptions {
     pub retry: Retry,
     /// The timestamp of a range delete, or 0. The caller orders the range's other writes by it.
     pub range_delete_ts: u64,
+    /// The further client requests that share this write.
+    pub grouped: u32,
 }
 
 impl Default for WriteOptions {
@@ -43,6 +45,7 @@ impl Default for WriteOptions {
             deadline: None,
             retry: Retry::Safe,
             range_delete_ts: 0,
+            grouped: 0,
         }
     }
 }
@@ -122,7 +125,7 @@ fn propose_write(
     shard: &Shard,
     context: &kvrpcpb::Context,
     ops: &[command::WriteOp],
-    WriteOptions { term, has_read, last_flashback_ts, retry, .. }: WriteOptions,
+    WriteOptions { term, has_read, last_flashback_ts, retry, grouped, .. }: WriteOptions,
     encode: impl FnOnce(&PeerState) -> Result<EncodedEntry, RegionError>,
 ) -> Result<WriteReceiver, RegionError> {
     check_store(shard.ctx.store, context)?;
@@ -139,5 +142,5 @@ fn propose_write(
     if data.len() as u64 > shard.ctx.config.entry_max_bytes {
         return Err(RegionError::EntryTooLarge { region, entry_bytes: data.len() as u64 });
     }
-    Ok(shard.enqueue(region, data, retry, valid_at_version))
+    Ok(shard.enqueue(region, data, (retry, grouped), valid_at_version))
 }

@@ -334,7 +334,7 @@ impl Shard {
         region: RegionId,
         body: Proposal,
     ) -> impl Future<Output = Result<WriteResponse, RegionError>> + use<> {
-        let receiver = self.enqueue(region, body, Retry::Safe, None);
+        let receiver = self.enqueue(region, body, (Retry::Safe, 0), None);
         async move { receiver.await.map_err(|_| RegionError::Undetermined)? }
     }
 
@@ -342,14 +342,14 @@ impl Shard {
         &self,
         region: RegionId,
         body: Proposal,
-        retry: Retry,
+        (retry, grouped): (Retry, u32),
         valid_at_version: Option<u64>,
     ) -> WriteReceiver {
         let (sender, receiver) = oneshot::channel();
         self.inbox.propose(
             region,
             body,
-            Responder { sender, retry },
+            Responder { sender, retry, grouped },
             valid_at_version,
             self.ctx.config.shared_entry_bytes(),
         );

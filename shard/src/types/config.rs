@@ -91,6 +91,8 @@ pub struct ShardConfig {
     pub raft_connections: usize,
     /// The node's limit on small log writes (`basalt.log-writes-per-second`). 0 follows the disk.
     pub log_writes_per_second: u64,
+    /// How a busy shard spaces its replication rounds.
+    pub round_spacing: RoundSpacing,
     /// The upper limit of the node's disk budget (`basalt.background-io-max-bytes-per-sec`); 0 means none.
     pub background_bytes_per_second: u64,
     /// How long leaders wait for their own log write before they go on with their followers alone.
@@ -223,6 +225,17 @@ impl SnapshotConfig {
     pub fn bucket(&self) -> TokenBucket {
         TokenBucket::new(self.bytes_per_second, self.bytes_per_second / 10)
     }
+}
+
+/// How a busy shard spaces its replication rounds.
+#[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
+pub struct RoundSpacing {
+    /// The longest interval between the starts of two rounds. Zero turns the spacing off.
+    #[default(Duration::from_micros(800))]
+    pub interval_max: Duration,
+    /// A shard is busy if it gets this many writes in an interval.
+    #[default(4)]
+    pub writes_min: u32,
 }
 
 impl ShardConfig {

@@ -83,7 +83,7 @@ impl Request {
             atomic: is_atomic,
             deadline: self.deadline,
             retry,
-            range_delete_ts: 0,
+            ..Default::default()
         };
         let writing = shard::start_write(&shard, &context, changes, options).await?;
         drop(pass);

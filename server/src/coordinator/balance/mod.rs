@@ -1,4 +1,4 @@
-//! Balances regions across the cores by migrating them between shards, one at a time.
+//! Balances regions across the cores by migrating them between shards, one at a time or in a small group.
 //!
 //! Load has one owner at a time: PD while it answers the core heartbeats, and otherwise [`BalancePolicy`]. The node
 //! always evens out the region counts itself, but under PD it moves only regions that are idle.
@@ -16,6 +16,7 @@ use base::metrics::Samples;
 use base::{CoreId, RegionId, ShardId};
 pub use failures::FailedMigration;
 use failures::Failures;
+use futures_util::future::join_all;
 use pd_moves::PdMoves;
 pub use policy::{BalancePolicy, MigrationPlan, RegionLoad};
 use proto::{corepb, metapb};
@@ -58,6 +59,9 @@ pub(crate) struct Balancer {
     wake: executor::Notify,
     /// The last search found a migration that was due but not possible.
     is_blocked: Cell<bool>,
+    /// No migration of the last group has succeeded. An attempt wakes its region and may transfer the leadership, so they
+    /// go one at a time until one succeeds.
+    is_failing: Cell<bool>,
     /// Completed migrations, by cause.
     moves_total: [Cell<u64>; Cause::ALL.len()],
 }
@@ -90,14 +94,14 @@ base::metrics! {
     }
 }
 
-/// Reserves the next migration: one of PD's, the one proposed for load, or one that drains a shard or evens out
-/// region counts.
-fn next_migration(coordinator: &Coordinator) -> Option<(MigrationTicket, Cause)> {
+/// Reserves the next migration: one of PD's, the one proposed for load, or one that drains a shard. Otherwise
+/// reserves a group that evens out region counts.
+fn next_migrations(coordinator: &Coordinator) -> Option<(Vec<MigrationTicket>, Cause)> {
     let now = executor::now();
     let mut pd_moves = coordinator.balancer.pd_moves.borrow_mut();
     while let Some(next) = pd_moves.start(now) {
         match reserve_move(coordinator, &next) {
-            Ok(Some(ticket)) => return Some((ticket, Cause::Operator)),
+            Ok(Some(ticket)) => return Some((vec![ticket], Cause::Operator)),
             Ok(None) => pd_moves.finish(Ok(())),
             Err(reason) => pd_moves.finish(Err(reason.to_owned())),
         }
@@ -110,7 +114,7 @@ fn next_migration(coordinator: &Coordinator) -> Option<(MigrationTicket, Cause)>
     let proposal =
         coordinator.balancer.proposal.take().filter(|plan| !is_under_pd && !coordinator.merges.is_pinned(plan.region));
     if let Some(ticket) = proposal.and_then(|proposal| coordinator.regions.reserve(proposal.region, proposal.target)) {
-        return Some((ticket, Cause::Load));
+        return Some((vec![ticket], Cause::Load));
     }
     let policy = coordinator.balancer.policy.borrow();
     let draining = coordinator.regions.reserve_draining(|region| {
@@ -118,14 +122,15 @@ fn next_migration(coordinator: &Coordinator) -> Option<(MigrationTicket, Cause)>
         !coordinator.merges.is_pinned(region) && !policy.is_cooling_down(now, region)
     });
     if let Some(ticket) = draining {
-        return Some((ticket, Cause::Drain));
+        return Some((vec![ticket], Cause::Drain));
     }
-    let ticket = coordinator.regions.reserve_balancing(policy.is_node_idle(), |region, target| {
+    let is_single = coordinator.balancer.is_failing.get();
+    let group = coordinator.regions.reserve_balancing(policy.is_node_idle(), is_single, |region, target| {
         coordinator.balancer.is_blocked.set(true);
         let stays = coordinator.merges.is_pinned(region) || (is_under_pd && !policy.is_idle(region));
         if stays { None } else { policy.migration_cost(now, region, target) }
     });
-    Some((ticket?, Cause::Count))
+    (!group.is_empty()).then_some((group, Cause::Count))
 }
 
 /// Reserves the migration for one of PD's moves. Returns `None` if the region is on that core already.
@@ -164,11 +169,11 @@ pub(crate) fn drain_failures(coordinator: &Coordinator) -> Vec<FailedMigration> 
         .collect()
 }
 
-/// Runs migrations, one at a time.
+/// Runs migrations, one group at a time.
 pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
     let balancer = &coordinator.balancer;
     loop {
-        let Some((ticket, cause)) = next_migration(&coordinator) else {
+        let Some((group, cause)) = next_migrations(&coordinator) else {
             let woken = coordinator.balancer.wake.notified();
             if balancer.is_blocked.get() {
                 let _ = executor::timeout(BALANCE_PERIOD, woken).await;
@@ -177,31 +182,44 @@ pub(crate) async fn run_migrations(coordinator: Rc<Coordinator>) {
             }
             continue;
         };
-        let Some(result) = migrate(&coordinator, &ticket, false).await else { return };
-        if cause == Cause::Operator {
-            balancer.pd_moves.borrow_mut().finish(result.as_ref().copied().map_err(ToString::to_string));
+        if group.len() > 1 {
+            base::rare::reached("group of migrations");
         }
-        match result {
-            Ok(()) => {
-                tracing::debug!(?ticket, ?cause, "migrated a region");
-                balancer.moves_total[cause as usize].update(|total| total + 1);
-                balancer.policy.borrow_mut().record_migration(executor::now(), ticket.region);
-            }
-            // Right after a start, no peer knows its leader.
-            Err(error)
-                if cause == Cause::Drain && !matches!(error, MigrationError::Region(RegionError::NotLeader { .. })) =>
-            {
-                tracing::info!(region = %ticket.region, shard = %ticket.source, %error, "a region cannot leave its draining shard yet");
-                let pause = DRAIN_RETRY_DELAY * balancer.failures.borrow_mut().record(&ticket, &error, true);
-                balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, pause);
-                executor::sleep(FAILURE_BACKOFF).await;
-            }
-            Err(error) => {
-                tracing::debug!(?ticket, %error, "failed to migrate a region");
-                let factor = balancer.failures.borrow_mut().record(&ticket, &error, false);
-                balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region, factor);
-                executor::sleep(FAILURE_BACKOFF).await;
-            }
+        balancer.is_failing.set(true);
+        if join_all(group.iter().map(|ticket| run_migration(&coordinator, ticket, cause))).await.contains(&None) {
+            return;
         }
     }
+}
+
+/// Runs a reserved migration and records its result. Returns `None` during shutdown.
+async fn run_migration(coordinator: &Coordinator, ticket: &MigrationTicket, cause: Cause) -> Option<()> {
+    let (balancer, result) = (&coordinator.balancer, migrate(coordinator, ticket, false).await?);
+    if cause == Cause::Operator {
+        balancer.pd_moves.borrow_mut().finish(result.as_ref().copied().map_err(ToString::to_string));
+    }
+    match result {
+        Ok(()) => {
+            tracing::debug!(?ticket, ?cause, "migrated a region");
+            balancer.is_failing.set(false);
+            balancer.moves_total[cause as usize].update(|total| total + 1);
+            balancer.policy.borrow_mut().record_migration(executor::now(), ticket.region);
+        }
+        // Right after a start, no peer knows its leader.
+        Err(error)
+            if cause == Cause::Drain && !matches!(error, MigrationError::Region(RegionError::NotLeader { .. })) =>
+        {
+            tracing::info!(region = %ticket.region, shard = %ticket.source, %error, "a region cannot leave its draining shard yet");
+            let pause = DRAIN_RETRY_DELAY * balancer.failures.borrow_mut().record(ticket, &error, true);
+            balancer.policy.borrow_mut().start_cooldown(executor::now(), ticket.region, pause);
+            executor::sleep(FAILURE_BACKOFF).await;
+        }
+        Err(error) => {
+            tracing::debug!(?ticket, %error, "failed to migrate a region");
+            let factor = balancer.failures.borrow_mut().record(ticket, &error, false);
+            balancer.policy.borrow_mut().record_failure(executor::now(), ticket.region, factor);
+            executor::sleep(FAILURE_BACKOFF).await;
+        }
+    }
+    Some(())
 }

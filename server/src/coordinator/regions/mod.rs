@@ -66,13 +66,19 @@ impl LocalRegions {
         self.map.borrow_mut().reserve(region, target)
     }
 
-    /// Reserves the cheapest migration that evens out the region counts.
+    /// Reserves the cheapest migrations that even out the region counts: a group, or only one if `is_single`.
     pub(super) fn reserve_balancing(
         &self,
         is_idle: bool,
+        is_single: bool,
         cost: impl Fn(RegionId, ShardId) -> Option<u64>,
-    ) -> Option<MigrationTicket> {
-        self.map.borrow_mut().next_balancing_migration(is_idle, cost)
+    ) -> Vec<MigrationTicket> {
+        let mut map = self.map.borrow_mut();
+        let mut group = map.next_balancing_migrations(is_idle, cost);
+        if is_single && !group.is_empty() {
+            group.drain(1..).for_each(|ticket| map.release(&ticket));
+        }
+        group
     }
 
     /// Reserves a migration away from a draining shard.

@@ -309,6 +309,24 @@ fn gaps_and_stale_peers_are_rejected() {
 }
 
 #[test]
+fn sparse_commits_get_one_seal_a_second_and_the_last_one_is_sealed() {
+    let (mut driver, mut seals) = (with_pending_blocks(1), Vec::new());
+    // The disk's clock starts at 1 ms. A commit comes every 20 ms for three seconds.
+    for millis in (1..5000).step_by(10) {
+        if millis < 3000 && millis % 20 == 1 {
+            assert!(driver.commit(false));
+            driver.append(entries(19 + millis / 20, 6, &[100]));
+            assert!(driver.commit(false));
+        } else if driver.log.next_seal().is_some_and(|due| due.0 <= millis * 1_000_000) {
+            block_on(driver.log.seal()).expect("sealed");
+            seals.push(millis);
+        }
+        driver.idle();
+    }
+    assert_eq!(seals, [11, 1011, 2011, 3011]);
+}
+
+#[test]
 fn seal_is_due_once_after_idling() {
     let driver = with_pending_blocks(1);
     assert_eq!(driver.log.next_seal(), None, "something is pending");

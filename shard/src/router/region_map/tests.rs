@@ -106,19 +106,43 @@ fn a_region_destroyed_during_its_migration_is_removed_on_release() {
 }
 
 #[test]
-fn balancing_ends_when_no_shard_has_two_regions_more_than_another() {
-    let claims = (1..=10).map(|region| claim(region, 0, 0)).collect();
-    let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1), ShardId(2)], claims, &BTreeMap::new());
-    let mut migrations = 0;
-    while let Some(ticket) = map.next_balancing_migration(true, |_, _| Some(0)) {
-        map.commit(&ticket);
-        map.release(&ticket);
-        migrations += 1;
-        assert!(migrations <= 10, "balancing must end");
+fn balancing_evens_out_the_counts_and_moves_no_region_twice() {
+    let mut prng = base::Prng::new(1);
+    for _ in 0..200 {
+        let (shards, regions) = (2 + prng.below(15), prng.below(600));
+        let mut skewed = || prng.below(shards).min(prng.below(shards)).min(prng.below(3)) as u32;
+        let claims = (1..=regions).map(|region| claim(region, skewed(), 0)).collect();
+        let (mut map, _) = RegionMap::from_claims((0..shards as u32).map(ShardId), claims, &BTreeMap::new());
+        while let group @ [_, ..] = &map.next_balancing_migrations(true, |_, _| Some(0))[..] {
+            for ticket in group {
+                assert_eq!(ticket.migration_number, 1, "{regions} regions on {shards} shards");
+                map.commit(ticket);
+                map.release(ticket);
+            }
+        }
+        let counts: Vec<usize> = map.region_counts().into_values().collect();
+        assert_eq!(counts.iter().sum::<usize>() as u64, regions);
+        assert!(counts.iter().max().zip(counts.iter().min()).is_some_and(|(high, low)| high - low < 2));
     }
-    let counts: Vec<usize> = map.region_counts().into_values().collect();
-    assert_eq!(counts.iter().sum::<usize>(), 10);
-    assert!(counts.iter().max().zip(counts.iter().min()).is_some_and(|(high, low)| high - low < 2));
+}
+
+#[test]
+fn only_small_regions_without_load_migrate_in_groups() {
+    for (first, bytes, cost, is_idle, expected) in [
+        (100, 0, 0, false, 32),
+        (60, 0, 0, true, 10),
+        (60, 0, 0, false, 8),
+        (100, 1 << 20, 0, false, 4),
+        (100, 2 << 20, 0, true, 1),
+        (100, 0, 5, false, 1),
+        (100, 0, 5, true, 32),
+    ] {
+        let claims = (1..=100).map(|region| claim(region, u32::from(region > first), 0)).collect();
+        let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], claims, &BTreeMap::new());
+        (1..=100).for_each(|region| map.set_size(RegionId(region), bytes));
+        let group = map.next_balancing_migrations(is_idle, |_, _| Some(cost));
+        assert_eq!(group.len(), expected, "{first}, {bytes}, {cost}, {is_idle}");
+    }
 }
 
 #[test]
@@ -127,8 +151,8 @@ fn an_excluded_shard_keeps_its_regions() {
     let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(2)], claims, &BTreeMap::new());
     assert_eq!(map.reserve(RegionId(1), ShardId(1)), None);
     assert_eq!(
-        map.next_balancing_migration(true, |_, _| Some(0)),
-        None,
+        map.next_balancing_migrations(true, |_, _| Some(0)),
+        [],
         "shards 0 and 2 are balanced, and shard 1 is excluded"
     );
     assert_eq!(map.placement(RegionId(5)).map(|p| p.shard), Some(ShardId(1)));
@@ -150,7 +174,7 @@ fn a_tenth_of_imbalance_moves_only_small_regions_of_an_idle_node() {
         let (mut map, _) = RegionMap::from_claims([ShardId(0), ShardId(1)], claims, &BTreeMap::new());
         (1..=100).for_each(|region| map.set_size(RegionId(region), bytes));
         assert_eq!(
-            map.next_balancing_migration(is_idle, |_, _| Some(0)).is_some(),
+            !map.next_balancing_migrations(is_idle, |_, _| Some(0)).is_empty(),
             moves,
             "{first}, {bytes}, {is_idle}"
         );
@@ -165,7 +189,7 @@ fn a_draining_shard_gets_regions_only_for_merges_and_is_excluded_once_empty() {
         &BTreeMap::new(),
     );
     map.drain_from(ShardId(1));
-    assert_eq!((map.emptiest(), map.next_balancing_migration(true, |_, _| Some(0))), (Some(ShardId(0)), None));
+    assert_eq!((map.emptiest(), map.next_balancing_migrations(true, |_, _| Some(0))), (Some(ShardId(0)), vec![]));
     let merge = map.reserve(RegionId(1), ShardId(2)).expect("a merge may need this");
     assert!(!map.exclude_if_empty(ShardId(2)));
     map.release(&merge);

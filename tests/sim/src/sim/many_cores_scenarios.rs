@@ -11,6 +11,7 @@ use shard::stored_peers;
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::hibernation_scenarios::SETTLE;
 use super::invariants::NodeView;
+use super::operators;
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::count;
 use crate::client::{CallResult, Client};
@@ -149,6 +150,63 @@ impl Cluster {
             (0..40).for_each(|_| self.must_put(&client, Bytes::from(vec![b'k'; 4096]), RECOVERY_LIMIT));
             self.sim.now().since(started)
         })
+    }
+
+    /// Starts nodes of two cores, kills one if `is_one_down`, and splits a region with data into 200. Returns the keys.
+    fn split_into_many(&mut self, is_one_down: bool) -> Vec<Bytes> {
+        const REGIONS: usize = 200;
+        for config in self.nodes.iter_mut().map(|node| &mut node.config) {
+            (config.cores, config.shard.region_max_bytes, config.shard.region_split_bytes) = (2, 2 << 20, 1 << 20);
+        }
+        let (client, keys) = (self.start_scenario(), Vec::from_iter((0..REGIONS).map(key)));
+        let limits = r#"{"leader-schedule-limit":0,"merge-schedule-limit":0}"#;
+        assert!(self.block_on(RECOVERY_LIMIT, operators::configure(limits)).expect("PD responds"));
+        keys.iter().for_each(|key| self.must_put(&client, key.clone(), RECOVERY_LIMIT));
+        let bounds = Vec::from_iter(keys[1..].iter().map(|key| key.to_vec()));
+        let operator = operators::split_at_all(self.region_of(&keys[0]).id, &bounds);
+        if is_one_down {
+            self.kill((self.must_get_leader().node + 1) % self.nodes.len());
+            self.run_for(SETTLE);
+        }
+        let has_split = self.submit_until(RECOVERY_LIMIT, &operator, |pause| {
+            self.run_for(pause);
+            self.shard_metric("splits_total") > 0
+        });
+        assert!(has_split, "seed {}: no split", self.seed);
+        keys
+    }
+
+    /// A region splits into many while a node is down, so that none may migrate. Returns the refused permits per second.
+    pub fn refuse_many_migrations(mut self) -> u64 {
+        self.split_into_many(true);
+        self.run_for(2 * SETTLE);
+        let before = self.shard_metric("leave_refused_total");
+        self.run_for(2 * SETTLE);
+        (self.shard_metric("leave_refused_total") - before) / (2 * SETTLE).as_secs()
+    }
+
+    /// A region splits into many. Returns the number of migrations and of flushes, and the time until the last migration.
+    ///
+    /// # Panics
+    /// If the cores do not come to rest with equal shares, or a key is lost.
+    pub fn spread_many_splits(mut self) -> (u64, u64, Duration) {
+        let keys = self.split_into_many(false);
+        let (started, mut moves, mut moved_at) = (self.sim.now(), 0, self.sim.now());
+        while self.sim.now().since(moved_at) < SETTLE {
+            assert!(moved_at.since(started) < 10 * SETTLE, "seed {}: the migrations do not end", self.seed);
+            self.run_for(Duration::from_millis(500));
+            let total = self.shard_metric("moves_in_total");
+            if std::mem::replace(&mut moves, total) != total {
+                moved_at = self.sim.now();
+            }
+        }
+        for view in self.views() {
+            let count = |engine| stored_peers(engine, view.store).expect("an open engine").len();
+            assert!(count(&view.engines[0]).abs_diff(count(&view.engines[1])) < 2, "seed {}", self.seed);
+        }
+        let scanned = self.block_on(RECOVERY_LIMIT, async { Client::new(PD_ENDPOINTS).scan_all(&key(0)).await });
+        assert_eq!(scanned, CallResult::Done(keys.iter().map(|key| (key.clone(), "value".into())).collect()));
+        (moves, self.shard_metric("flushes_total"), moved_at.since(started))
     }
 
     /// A node goes from 16 cores to 4 and then to 6, and crashes on the way.

@@ -178,7 +178,9 @@ impl Cluster {
 
     /// Returns the latency of a put that arrives while the leader's idle log is sealed on a slow disk.
     pub fn write_during_slow_seal(mut self) -> Duration {
-        self.nodes.iter_mut().for_each(|node| node.config.log.seal_after = Duration::from_millis(500));
+        for log in self.nodes.iter_mut().map(|node| &mut node.config.log) {
+            (log.seal_after, log.seal_interval) = (Duration::from_millis(500), Duration::ZERO);
+        }
         let client = self.start_hibernating();
         let node = self.nodes[self.must_get_leader().node].sim;
         self.must_put(&client, "second", RECOVERY_LIMIT);

@@ -35,6 +35,22 @@ fn shards_follow_the_number_of_cores() {
     (0..4).for_each(|seed| cluster(seed, if seed == 0 { 3 } else { 1 }).change_number_of_cores());
 }
 
+#[test]
+fn cores_come_to_rest_soon_after_many_splits() {
+    for (seed, nodes) in [(0, 1), (1, 3)] {
+        let (moves, flushes, time) = cluster(seed, nodes).spread_many_splits();
+        println!("{moves} migrations and {flushes} flushes in {time:?}");
+        assert!(moves <= 101 * nodes as u64 && flushes < moves && time < Duration::from_secs(10));
+    }
+}
+
+#[test]
+fn regions_that_may_not_migrate_try_one_at_a_time() {
+    // An attempt asks every 20 ms.
+    let refusals = cluster(0, 3).refuse_many_migrations();
+    assert!((1..=50).contains(&refusals), "{refusals} per second");
+}
+
 fn assert_failover(seeds: std::ops::Range<u64>, activity: Activity) {
     let times = Vec::from_iter(seeds.map(|seed| cluster(seed, 3).hang_one_core(seed as usize % 4, activity)));
     println!("{times:?}");

@@ -22,7 +22,7 @@ fn next_leader_decides_a_cas_in_a_stalled_leaders_log() {
         let clients = Clients::connect(&faulty.cluster).await;
         let mut route = clients.put(COUNTER, b"0").await;
         // An idle log appends a seal after its last entry. Wait for that, so that the CAS is the write that hangs.
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
         let stalled = faulty.cluster.nodes.iter().position(|node| node.store_id == route.leader.store_id);
         faulty.inject(stalled.expect("a node"));
         for _ in 0..500 {

@@ -87,7 +87,8 @@ impl Request {
             let reader = self.check_raw_write(context, put.cf, [&put.key])?;
             changes.push(put_change(reader, &put.key, &put.value, self.expiry_from_ttl(reader, put.ttl)?, stamp.ts));
         }
-        self.write_with(context, changes, stamp.options(), stamp).await
+        let options = shard::WriteOptions { grouped: (puts.len() as u32).saturating_sub(1), ..stamp.options() };
+        self.write_with(context, changes, options, stamp).await
     }
 }
 

@@ -27,6 +27,7 @@ pub const RARE_STATES: &[&str] = &[
     "destruction during a size scan",
     "external storage fails",
     "garbage estimated from properties",
+    "group of migrations",
     "idle cluster with a cut link",
     "import during a GC sweep",
     "import that a replica has not confirmed",
@@ -71,6 +72,7 @@ pub const RARE_STATES: &[&str] = &[
     "write blocked by a shared lock",
     "write during an incremental scan",
     "write throttled for a follower",
+    "writes wait for the next round of a busy shard",
 ];
 
 /// The pairs of switches and the rare states of some runs.

@@ -127,4 +127,7 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     service.inline_value_bytes = pick(prng, [255, 4096, 4096]);
     shard.delayed_apply_bytes = pick(prng, [0, 1000, 64 << 10]);
     shard.lock_index_bytes = pick(prng, [500, 1 << 20, 1 << 20]);
+    // The workloads are too light for the default.
+    shard.round_spacing.writes_min = pick(prng, [0, 4]);
+    shard.round_spacing.interval_max = Duration::from_micros(pick(prng, [800, 5000]));
 }
