@@ -56,8 +56,8 @@ pub(crate) struct RunArgs {
     /// PD endpoints of the cluster (comma-separated `host:port`).
     #[arg(long, default_value = "127.0.0.1:2379", env = "BASALT_PD", value_delimiter = ',')]
     pd: Vec<String>,
-    /// Number of keys, of 16 bytes; default 100000, or as many as hold 1 GiB of values. Transactional workloads load twice
-    /// as many.
+    /// Number of keys, of 16 bytes; default 100000, or fewer if the load would exceed 1 GiB. Transactional workloads load
+    /// twice as many.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=data::KEYS_MAX))]
     keys: Option<u64>,
     /// Size of each value, up to 4 MiB; default 128. Values do not compress.
@@ -124,9 +124,15 @@ struct Summary {
 impl RunArgs {
     fn data(&self) -> DataSet {
         let value_bytes = self.value_bytes.map_or(data::VALUE_BYTES, |bytes| bytes as usize);
-        let keys = self.keys.unwrap_or(DEFAULT_KEYS.min(DEFAULT_BYTES_MAX / value_bytes as u64));
+        let keys_max = DEFAULT_BYTES_MAX / self.workload.copies() / value_bytes as u64;
+        let keys = self.keys.unwrap_or(DEFAULT_KEYS.min(keys_max));
         let data = DataSet::from(keys).with_value_bytes(value_bytes);
         if self.distribution == Distribution::Zipfian { data.zipfian() } else { data }
+    }
+
+    fn describe_data(&self) -> String {
+        let copies = if self.workload.copies() > 1 { " in each of two ranges" } else { "" };
+        data::describe(self.data()) + copies
     }
 
     fn is_mixed(&self) -> bool {
@@ -161,7 +167,7 @@ pub(crate) fn run(args: RunArgs, security: net::TlsConfig) -> Result<()> {
         let client = Rc::new(client.with_context(|| format!("failed to connect to PD at {}", args.pd.join(",")))?);
         unless_stalled(&client, check_cluster(&args, &client)).await?;
         let reported = unless_stalled(&client, measure(&args, client.clone(), tls)).await.and_then(|summary| {
-            print!("{}", summary.render(args.data()));
+            print!("{}", summary.render(args.describe_data()));
             args.json.as_ref().map_or(Ok(()), |path| bench::write(path, &serde_json::to_string(&summary)?))
         });
         if !args.clean_up {
@@ -208,7 +214,7 @@ async fn measure(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Res
     let mut driver = Driver::new(client, args.data());
     driver.read_percent = args.read_percent.unwrap_or(driver.read_percent);
     if !args.no_load {
-        eprintln!("loading {}", data::describe(args.data()));
+        eprintln!("loading {}", args.describe_data());
         driver.load(&[args.workload]).await?;
     } else if !args.workload.is_raw() {
         driver.snapshot = driver.client.timestamp().await?;
@@ -268,7 +274,7 @@ async fn has_keys(client: &Tikv, is_raw: bool) -> Result<bool> {
 }
 
 impl Summary {
-    fn render(&self, data: DataSet) -> String {
+    fn render(&self, data: String) -> String {
         let offered = self.offered_per_second.map(|rate| format!("{}/s with at most ", grouped(rate)));
         let load = format!("{}{} in flight for {} s", offered.unwrap_or_default(), self.in_flight, short(self.seconds));
         let reads = self.read_percent.map(|percent| format!(", {percent}% reads")).unwrap_or_default();
@@ -293,7 +299,7 @@ impl Summary {
         let warning = if self.generator_cpus >= GENERATOR_LIMIT { "; the generator limits the throughput" } else { "" };
         let mut table = Table::new(&["Workload", &self.workload], 2);
         for (name, value) in [
-            ("Data", Some(data::describe(data) + skew)),
+            ("Data", Some(data + skew)),
             ("Load", Some(load + &reads)),
             ("Throughput", Some(format!("{} operations/s", grouped(self.operations_per_second)))),
             ("Latency, ms", Some(latency(self.latency_micros))),

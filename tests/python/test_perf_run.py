@@ -93,7 +93,8 @@ def test_a_pause_of_the_generator_is_reported_and_stays_in_the_latency(start, tm
         ("get --read-percent=10", "mixed or txn-mixed"),
         ("pushdown --value-bytes=10", "fixed size"),
         ("scan --value-bytes=1000000", "--in-flight 10 or less"),
-        ("txn-mixed --value-bytes=4194304 --in-flight=257", "--keys must be"),
+        # Two ranges of 128 such values make 1 GiB.
+        ("txn-mixed --value-bytes=4194304 --in-flight=129", "--keys must be"),
         ("txn-mixed --keys=10", "at least --in-flight"),
     ],
 )

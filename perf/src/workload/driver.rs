@@ -78,6 +78,11 @@ impl Workload {
         !matches!(self.requests(), Requests::Txn(_) | Requests::Pushdown | Requests::Mixed { is_raw: false })
     }
 
+    /// Returns how many times the workload loads its data set, each time under another prefix.
+    pub(crate) fn copies(self) -> u64 {
+        if self.is_raw() || self == Workload::Pushdown { 1 } else { 2 }
+    }
+
     /// Returns the number of values that an operation reads or writes.
     pub(crate) fn values_per_operation(self) -> usize {
         match self.requests() {
