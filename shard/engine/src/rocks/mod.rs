@@ -10,6 +10,7 @@ mod external;
 mod ffi;
 mod file_checksum;
 mod file_system;
+mod flush;
 mod full_disk;
 mod link;
 mod lookup;
@@ -39,7 +40,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use mvcc::Cf;
 use rocksdb::properties as property;
-use rocksdb::{ErrorKind, FlushOptions, Range, WriteOptions};
+use rocksdb::{ErrorKind, Range, WriteOptions};
 
 use super::lock_index::LockIndex;
 use super::{
@@ -63,12 +64,6 @@ pub use sst_stream::{BackupCompression, SstStream};
 /// Overhead of a memtable entry beyond its key and value: its slot in the index, length prefixes and sequence number.
 const MEMTABLE_ENTRY_BYTES: u64 = 56;
 
-/// Disk space that a flush needs beyond the memtables' size, for the SSTs' metadata and the manifest.
-const FLUSH_OVERHEAD_BYTES: u64 = 256 << 10;
-
-/// Bytes that flushes of this process are about to write.
-static FLUSHING_BYTES: AtomicU64 = AtomicU64::new(0);
-
 /// A shard's RocksDB.
 #[derive(Clone)]
 pub struct RocksEngine {
@@ -83,6 +78,7 @@ struct Shared {
     blocking_calls: AtomicU32,
     memtable_bytes: AtomicU64,
     flushed_sequence: AtomicU64,
+    flushes: flush::Flushes,
     /// The number of hard links that `link_all` has created. It makes their names unique.
     links: AtomicU64,
     /// Running recompressions, which RocksDB does not count as compactions.
@@ -104,31 +100,6 @@ struct Shared {
     /// Shared by the calls that change the database; exclusive while the instance is replaced.
     instance_use: RwLock<()>,
     compaction_pause: Mutex<full_disk::CompactionPause>,
-}
-
-/// Disk space that is reserved for a running flush.
-struct SpaceReservation(u64);
-
-impl SpaceReservation {
-    /// After a flush hits a full disk, RocksDB rejects all writes and compactions, even those that would free space,
-    /// until that flush succeeds. A flush that may not fit must therefore not start.
-    fn reserve(path: &Path, bytes: u64) -> Result<SpaceReservation, EngineError> {
-        let needed = FLUSHING_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes + FLUSH_OVERHEAD_BYTES;
-        let reservation = SpaceReservation(bytes);
-        match executor::fs::disk_space_blocking(path) {
-            Ok((_, free)) if free < needed => {
-                Err(EngineError::NoSpace(format!("a flush needs up to {needed} bytes, but only {free} are free")))
-            }
-            // If the free space is unknown, the flush is attempted.
-            _ => Ok(reservation),
-        }
-    }
-}
-
-impl Drop for SpaceReservation {
-    fn drop(&mut self) {
-        FLUSHING_BYTES.fetch_sub(self.0, Ordering::Relaxed);
-    }
 }
 
 impl RocksEngine {
@@ -156,6 +127,7 @@ impl RocksEngine {
                 blocking_calls: AtomicU32::new(0),
                 memtable_bytes: AtomicU64::new(0),
                 flushed_sequence: AtomicU64::new(0),
+                flushes: flush::Flushes::default(),
                 links: AtomicU64::new(0),
                 recompressions: AtomicU64::new(0),
                 outdated_ssts: Mutex::default(),
@@ -314,36 +286,6 @@ impl RocksEngine {
 
     pub(crate) fn multi_get<K: AsRef<[u8]>>(&self, cf: Cf, keys: &[K], tier: Tier) -> Vec<GetResult> {
         self.handle().multi_get(cf, keys, tier)
-    }
-
-    pub(crate) fn flush(&self) -> Result<(), EngineError> {
-        let _shared = self.share_instance();
-        self.flush_memtables()?;
-        self.partition_if_large();
-        Ok(())
-    }
-
-    fn flush_memtables(&self) -> Result<(), EngineError> {
-        self.check_open()?;
-        let sequence = self.last_sequence();
-        let memtable = &self.shared.memtable_bytes;
-        let bytes = memtable.swap(0, Ordering::Relaxed);
-        // RocksDB may have flushed by itself, before a compaction or after an error.
-        let needed = bytes.min(self.sum(property::CUR_SIZE_ALL_MEM_TABLES));
-        let flushed = SpaceReservation::reserve(&self.shared.path, needed).and_then(|_reservation| {
-            let mut options = FlushOptions::default();
-            options.set_wait(true);
-            let handle = self.handle();
-            handle.db().flush_cfs_opt(&handle.cfs(), &options).map_err(engine_error)
-        });
-        flushed.inspect_err(|_| {
-            memtable.fetch_add(bytes, Ordering::Relaxed);
-            // Compactions may free the space that the flush needs.
-            throttle::suspend();
-        })?;
-        self.shared.flushed_sequence.fetch_max(sequence, Ordering::AcqRel);
-        throttle::report_backlog(&self.stats());
-        Ok(())
     }
 
     pub(crate) fn ingest_with(&self, cf: Cf, files: &[PathBuf], mode: IngestMode) -> Result<(), EngineError> {

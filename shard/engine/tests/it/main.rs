@@ -3,6 +3,7 @@
 mod differential;
 mod encrypted;
 mod filters;
+mod flush;
 mod link;
 mod lock_index;
 mod memtable;
