@@ -1,13 +1,15 @@
 //! `basalt perf run`: one workload against a running TiKV-compatible cluster.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
 use executor::{IoChoice, run_one};
+use futures_util::FutureExt as _;
 use futures_util::future::{Either, select};
 use proto::kvrpcpb::{RawScanRequest, ScanRequest};
 
@@ -69,7 +71,7 @@ pub(crate) struct RunArgs {
     /// Share of the operations of `mixed` and `txn-mixed` that read; default 50.
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(0..=100))]
     read_percent: Option<u8>,
-    /// Delete the keys afterwards, also after a failure. This includes those of earlier runs of the same kind, raw or
+    /// Delete the keys afterwards, also after a failure or Ctrl-C. This includes those of earlier runs of the same kind, raw or
     /// transactional. By default the keys stay.
     #[arg(long)]
     clean_up: bool,
@@ -155,8 +157,30 @@ impl RunArgs {
             usize::from(self.in_flight) <= in_flight_max,
             "more than 1 GiB of values would be in flight; use --in-flight {in_flight_max} or less"
         );
-        Ok(())
+        self.json.as_deref().map_or(Ok(()), check_writable)
     }
+
+    /// Lets Ctrl-C or SIGTERM end only `work` if a clean-up is to follow.
+    async fn unless_interrupted<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        if !self.clean_up {
+            return work.await;
+        }
+        match select(Box::pin(executor::shutdown_signal()), Box::pin(work)).await {
+            Either::Left(_) => bail!("interrupted"),
+            Either::Right((result, _)) => result,
+        }
+    }
+}
+
+/// Leaves an existing file as it is, and no new one.
+fn check_writable(path: &Path) -> Result<()> {
+    let checked = match fs::File::create_new(path) {
+        Ok(_) => fs::remove_file(path),
+        // Closing a pipe would end its reader.
+        Err(_) if path.exists() && !path.is_file() && !path.is_dir() => Ok(()),
+        Err(_) => fs::File::options().append(true).create(true).open(path).map(drop),
+    };
+    checked.with_context(|| format!("failed to write {}", path.display()))
 }
 
 pub(crate) fn run(args: RunArgs, security: net::TlsConfig) -> Result<()> {
@@ -215,7 +239,7 @@ async fn measure(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Res
     driver.read_percent = args.read_percent.unwrap_or(driver.read_percent);
     if !args.no_load {
         eprintln!("loading {}", args.describe_data());
-        driver.load(&[args.workload]).await?;
+        args.unless_interrupted(driver.load(&[args.workload])).await?;
     } else if !args.workload.is_raw() {
         driver.snapshot = driver.client.timestamp().await?;
     }
@@ -223,9 +247,9 @@ async fn measure(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Res
     let (load, window) =
         (driver.start(args.workload, args.in_flight.into(), pace), Duration::from_secs(args.seconds.into()));
     load.run_during(async |load| {
-        executor::sleep(window / 4).await;
+        args.unless_interrupted(executor::sleep(window / 4).map(Ok)).await?;
         let watcher = PauseWatcher::start()?;
-        let case = case::observe(load, &monitor, window).await?;
+        let case = args.unless_interrupted(case::observe(load, &monitor, window)).await?;
         let latency_of = |access| load.recorder.latency_of(access).map(|latency| latency.summary());
         let is_cpu_known = case.server_cpus > 0.0;
         Ok(Summary {

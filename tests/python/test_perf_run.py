@@ -1,6 +1,7 @@
 """`basalt perf run` with a user's own load."""
 
 import json
+import signal
 import subprocess
 import time
 from contextlib import suppress
@@ -73,12 +74,28 @@ def has_name(thread, name):
         return (thread / "comm").read_text().strip() == name
 
 
+def wait_for_measurement(generator):
+    threads = Path(f"/proc/{generator.pid}/task")
+    wait_for("the measurement", lambda: any(has_name(thread, "pauses") for thread in threads.iterdir()))
+
+
+def test_an_interrupted_run_still_cleans_up(start):
+    with start("perf-interrupt") as cluster:
+        for number in signal.SIGINT, signal.SIGTERM:
+            words = "mixed --rate=200 --seconds=8 --clean-up"
+            with subprocess.Popen(command(cluster, words), stderr=subprocess.PIPE, text=True) as generator:
+                wait_for_measurement(generator)
+                generator.send_signal(number)
+                errors = generator.communicate(timeout=60)[1]
+            assert generator.returncode == 1 and "deleted 40 keys" in errors and "interrupted" in errors
+            assert not cluster.client(RAW_KEY).ask(kv.RawScanRequest(limit=1)).kvs
+
+
 def test_a_pause_of_the_generator_is_reported_and_stays_in_the_latency(start, tmp_path):
     with start("perf-pause") as cluster:
         words = f"put --no-load --rate=100 --seconds=4 --json={tmp_path / 'result'}"
         with subprocess.Popen(command(cluster, words)) as generator:
-            threads = Path(f"/proc/{generator.pid}/task")
-            wait_for("the measurement", lambda: any(has_name(thread, "pauses") for thread in threads.iterdir()))
+            wait_for_measurement(generator)
             time.sleep(1)
             with stopped(generator.pid):
                 time.sleep(0.5)
@@ -95,6 +112,7 @@ def test_a_pause_of_the_generator_is_reported_and_stays_in_the_latency(start, tm
         ("scan --value-bytes=1000000", "--in-flight 10 or less"),
         # Two ranges of 128 such values make 1 GiB.
         ("txn-mixed --value-bytes=4194304 --in-flight=129", "--keys must be"),
+        ("get --json=/", "failed to write /"),
         ("txn-mixed --keys=10", "at least --in-flight"),
     ],
 )

@@ -22,8 +22,7 @@ use proto::kvrpcpb::KvPair;
 use crate::client::tikv::{RegionRequest, RpcMode, Tikv};
 use crate::workload::data::{DataSet, Values};
 
-const MISSING_KEY: &str =
-    "a key of the benchmark is missing; run it without --no-load, or with the --keys that were loaded";
+const MISSING_KEY: &str = "a key of the benchmark is missing; unless another run has deleted it, run without --no-load, or with the --keys that were loaded";
 
 /// One worker's access to a cluster, and its source of random keys and values.
 pub(crate) struct Session {

@@ -310,7 +310,10 @@ async fn read_keys(session: &Session, keys: Vec<Bytes>, version: u64) -> Result<
 }
 
 pub(super) fn unexpected_conflict() -> anyhow::Error {
-    anyhow!("another run writes the benchmark's keys, or an interrupted one has left locks, which --clean-up removes")
+    anyhow!(
+        "another run writes the benchmark's keys, or an interrupted one has left locks; a run with --clean-up \
+         removes those as it ends, and the next run then works"
+    )
 }
 
 /// Splits off two regions, loads `data` into each, and reads the first region to warm the cache. Returns the
