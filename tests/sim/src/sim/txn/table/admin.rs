@@ -44,7 +44,10 @@ impl Table {
                 let (context, start_key) = (Some(context), start.clone());
                 let request =
                     kv::FlashbackToVersionRequest { context, start_key, end_key, version, start_ts, commit_ts };
+                // A store may have opened a gap in the log, and failed before it could close that.
+                let had_gap = self.has_gap.replace(true);
                 let mut response = stub.kv_flashback_to_version(cx, &request).await?;
+                self.has_gap.set(had_gap);
                 let is_open = response.region_error.take_if(|error| error.flashback_not_prepared.is_some()).is_some();
                 Ok((response.region_error, (is_open, response.error)))
             });

@@ -57,7 +57,8 @@ pub(super) struct Table {
     /// Timestamps between operations, at which the table can be read.
     moments: RefCell<Vec<u64>>,
     values_generated: Cell<u64>,
-    /// Whether a restore or an import has left a gap in the log, which lasts long if a request had no outcome.
+    /// Whether a restore, an import or an unanswered flashback may have left a gap in the log, which lasts long if a
+    /// request had no outcome.
     has_gap: Cell<bool>,
     cached: RefCell<Option<read::CachedChecksum>>,
 }
