@@ -3,8 +3,9 @@
 import random
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
+from urllib.error import HTTPError
 
 from client.batch import Stream
 from client.cluster import Cluster
@@ -140,9 +141,10 @@ def spread(cluster: Cluster, regions: int) -> None:
         def is_leader(store=store, first=part[0]) -> bool:
             place = cluster.place(first)
             if place.leader.store_id != store.id and not cluster.http("operators"):
-                cluster.http(
-                    "operators", {"name": "transfer-leader", "region_id": place.region.id, "to_store_id": store.id}
-                )
+                transfer = {"name": "transfer-leader", "region_id": place.region.id, "to_store_id": store.id}
+                # PD refuses the transfer until it has the first report of the new region's leader.
+                with suppress(HTTPError):
+                    cluster.http("operators", transfer)
             return place.leader.store_id == store.id
 
         wait_for("a leader transfer", is_leader)
