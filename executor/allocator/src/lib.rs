@@ -42,6 +42,10 @@ unsafe impl GlobalAlloc for Allocator {
 }
 
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while the process needs memory again right after each purge, as it does for large values and scans.
+const BUSY_PURGE_INTERVAL: Duration = Duration::from_secs(5);
+/// The page faults in the second after a purge that count as busy: 8 MiB.
+const BUSY_PAGE_FAULTS: libc::c_long = 2048;
 
 /// `mi_option_purge_delay`, which the binding does not name.
 const PURGE_DELAY_OPTION: libmimalloc_sys::mi_option_t = 15;
@@ -56,9 +60,22 @@ pub async fn purge() {
     // SAFETY: this stores one word, and other threads work with its old value and with its new one.
     unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY_OPTION, PURGE_DELAY_MS) };
     loop {
+        let faults = page_faults();
         executor::sleep(PURGE_INTERVAL).await;
+        if page_faults() - faults > BUSY_PAGE_FAULTS {
+            executor::sleep(BUSY_PURGE_INTERVAL - PURGE_INTERVAL).await;
+        }
         // SAFETY: `mi_collect` may be called from any thread at any time, and touches no memory that is in use.
         executor::blocking(Class::Background, || unsafe { libmimalloc_sys::mi_collect(true) }).await;
+    }
+}
+
+fn page_faults() -> libc::c_long {
+    // SAFETY: zeroes are a valid `rusage`, and the call writes only to it.
+    unsafe {
+        let mut usage: libc::rusage = std::mem::zeroed();
+        libc::getrusage(libc::RUSAGE_SELF, &raw mut usage);
+        usage.ru_minflt
     }
 }
 
