@@ -4,6 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
+/// A longer list of waiters is freed by a notification.
+const WAITERS_KEPT: usize = 4;
+
 /// Lets tasks wait for a notification from other tasks of the same core.
 ///
 /// A notification wakes all waiters. If there are none, one permit is stored for the next waiter. A permit is also
@@ -27,10 +30,12 @@ impl Notify {
     /// Wakes all waiters, or stores a permit if there are none.
     pub fn notify(&self) {
         self.generation.set(self.generation.get().wrapping_add(1));
-        let waiters = std::mem::take(&mut *self.waiters.borrow_mut());
+        let mut waiters = std::mem::take(&mut *self.waiters.borrow_mut());
         self.has_permit.set(waiters.is_empty());
-        for (_, waiter) in waiters {
-            waiter.wake();
+        waiters.drain(..).for_each(|(_, waiter)| waiter.wake());
+        // The next wait then needs no allocation.
+        if waiters.capacity() <= WAITERS_KEPT && self.waiters.borrow().is_empty() {
+            self.waiters.replace(waiters);
         }
     }
 

@@ -218,6 +218,7 @@ async fn attempt(channel: &super::Inner) -> Result<(SendRequest<OutMessage>, Dri
     let core = CoreMemory::new(&limits, Rc::clone(&channel.metrics));
     let memory = ConnectionMemory::new(&core, &limits);
     let (socket, handle) = wrap_socket(stream, Bytes::new(), None, Rc::clone(&channel.metrics));
+    handle.bypass_buffers();
     let (send, h2) = h2::client::Builder::new()
         .enable_push(false)
         .initial_window_size(config.stream_window_bytes)

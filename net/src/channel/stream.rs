@@ -185,14 +185,12 @@ impl ClientWriter {
         }
         self.memory.schedule_wakeup();
     }
-}
 
-impl RawOutbound for ClientWriter {
-    fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>> {
-        let mut send = self.send.borrow_mut();
-        let Some(stream) = &mut *send else {
+    /// Returns `Ready` once there is space for another message, or the call has finished.
+    fn poll_space(&self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        if self.send.borrow().is_none() {
             return Poll::Ready(Err(Status::cancelled("the call has finished")));
-        };
+        }
         if self.memory.is_closed() {
             return Poll::Ready(Err(Status::unavailable("the connection is closed")));
         }
@@ -200,13 +198,31 @@ impl RawOutbound for ClientWriter {
             self.memory.wait_for_outbound_quota(cx.waker());
             return Poll::Pending;
         }
-        let Some(bytes) = message.take() else {
-            return Poll::Ready(Ok(()));
-        };
-        let message = OutMessage::new(&self.memory, Some(Rc::clone(&self.pending)), false, bytes);
-        Poll::Ready(stream.send_data(message, false).map_err(|error| {
+        Poll::Ready(Ok(()))
+    }
+
+    fn send_data(&self, data: OutMessage) -> Result<(), Status> {
+        let mut send = self.send.borrow_mut();
+        let stream = send.as_mut().ok_or_else(|| Status::cancelled("the call has finished"))?;
+        stream.send_data(data, false).map_err(|error| {
             *send = None;
             Status::unavailable(format!("HTTP/2: {error}"))
+        })
+    }
+}
+
+impl RawOutbound for ClientWriter {
+    fn poll_send(&self, cx: &mut Context<'_>, message: &mut Option<Bytes>) -> Poll<Result<(), Status>> {
+        ready!(self.poll_space(cx))?;
+        let framed = |bytes| OutMessage::new(&self.memory, Some(Rc::clone(&self.pending)), false, bytes);
+        Poll::Ready(message.take().map_or(Ok(()), |bytes| self.send_data(framed(bytes))))
+    }
+
+    fn poll_send_parts(&self, cx: &mut Context<'_>, parts: &mut Vec<Bytes>) -> Poll<Result<(), Status>> {
+        ready!(self.poll_space(cx))?;
+        let mut message_len = Some(parts.iter().map(Bytes::len).sum());
+        Poll::Ready(parts.drain(..).try_for_each(|part| {
+            self.send_data(OutMessage::part(&self.memory, Rc::clone(&self.pending), message_len.take(), part))
         }))
     }
 

@@ -108,9 +108,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let memory = ConnectionMemory::new(&core.memory, config);
         let detector = FloodDetector::new(config.control_frames_burst, config.resets_burst);
         let (h2_socket, socket) = wrap_socket(io, sniffed, Some(detector), Rc::clone(&core.metrics));
-        if executor::io_kind() == executor::IoKind::Uring {
-            socket.bypass_buffer();
-        }
+        socket.bypass_buffers();
         let shared = ConnectionShared::new(core, memory, client);
         let waker = Arc::new(ConnectionWaker::default());
         core.register(&waker);

@@ -23,7 +23,7 @@ use std::task::{Context, Poll, ready};
 const PASS_READ_BYTES: usize = 256 << 10;
 /// Maximum unwritten bytes. Above this, h2's writes return `Pending`.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// Writes of at least this size bypass the buffer if the socket has its own. See [`SocketHandle::bypass_buffer`].
+/// Writes of at least this size bypass the buffer if the socket has its own. See [`SocketHandle::bypass_buffers`].
 const BYPASS_BYTES_MIN: usize = 2 << 10;
 
 struct State<S> {
@@ -71,6 +71,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
                 self.has_more = true;
                 return Poll::Pending;
             }
+            if self.may_bypass {
+                return self.poll_read_unbuffered(cx, out);
+            }
             let mut input = ReadBuffer::empty();
             let Poll::Ready(read) = input.poll_fill(&mut self.io, cx)? else {
                 self.is_read_blocked = true;
@@ -79,10 +82,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
             if read == 0 {
                 return Poll::Ready(Ok(()));
             }
-            self.pass_left = self.pass_left.saturating_sub(read);
-            self.has_read = true;
-            add(&self.metrics.socket_reads_total, 1);
-            add(&self.metrics.received_bytes_total, read as u64);
+            self.record_read(read);
             self.input = Some(input);
         }
         let mut input = self.input.take().expect("set above");
@@ -93,6 +93,33 @@ impl<S: AsyncRead + AsyncWrite + Unpin> State<S> {
             self.input = Some(input);
         }
         if self.flood.is_some() { Poll::Pending } else { Poll::Ready(Ok(())) }
+    }
+
+    /// Reads into h2's buffer, and takes the bytes back if they contain a flood.
+    fn poll_read_unbuffered(&mut self, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = out.filled().len();
+        if Pin::new(&mut self.io).poll_read(cx, out)?.is_pending() {
+            self.is_read_blocked = true;
+            return Poll::Pending;
+        }
+        let bytes = &out.filled()[before..];
+        if bytes.is_empty() {
+            return Poll::Ready(Ok(()));
+        }
+        self.record_read(bytes.len());
+        self.flood = self.flood_detector.as_mut().and_then(|detector| detector.inspect(bytes).err());
+        if self.flood.is_some() {
+            out.set_filled(before);
+            return Poll::Pending;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn record_read(&mut self, bytes: usize) {
+        self.pass_left = self.pass_left.saturating_sub(bytes);
+        self.has_read = true;
+        add(&self.metrics.socket_reads_total, 1);
+        add(&self.metrics.received_bytes_total, bytes as u64);
     }
 
     /// Passes `bytes` to h2, unless they contain a flood.
@@ -242,11 +269,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> SocketHandle<S> {
         state.pass_left = PASS_READ_BYTES;
     }
 
-    /// Lets large writes go directly to the socket, which saves a copy. Only for a socket that gathers the writes of a
-    /// pass by itself. It has no effect with TLS, which would make a record of each frame header.
-    pub(crate) fn bypass_buffer(&self) {
+    /// On io_uring, whose sockets have buffers of their own, saves a copy of all reads and of large writes. It has no
+    /// effect with TLS, which would make a record of each frame header.
+    pub(crate) fn bypass_buffers(&self) {
         let mut state = self.0.borrow_mut();
-        state.may_bypass = state.io.is_write_vectored();
+        state.may_bypass = executor::io_kind() == executor::IoKind::Uring && state.io.is_write_vectored();
     }
 
     /// Writes the buffered output. Returns `Pending` while the socket is full.

@@ -15,12 +15,11 @@ use super::{Connection, RECEIVE};
 use crate::backend::uring::buffers::GROUP;
 use crate::backend::uring::ring::{Completion, Handler, OpId, Ring};
 use crate::types::metrics::add;
+use crate::types::spare::{borrow_spare, return_spare};
 
 /// Receiving pauses at this many unread bytes. One batch of completions can overshoot the limit by the total size of
 /// the ring's provided buffers.
 const BUFFERED_MAX: usize = 64 << 10;
-/// An empty buffer with a larger capacity is freed.
-const CAPACITY_KEPT: usize = 8 << 10;
 /// Receive buffer sizes in `RingMode::Basic`, which has no multishot receive. The large size is used after a receive
 /// that filled its buffer.
 const SINGLE_SMALL: usize = 4 << 10;
@@ -78,8 +77,8 @@ impl Receiver {
         into.put_slice(&front[..count.min(front.len())]);
         into.put_slice(&back[..count.saturating_sub(front.len())]);
         self.buffered.drain(..count);
-        if self.buffered.is_empty() && self.buffered.capacity() > CAPACITY_KEPT {
-            self.buffered = VecDeque::new();
+        if self.buffered.is_empty() {
+            with_empty(&mut self.buffered, return_spare);
         }
     }
 
@@ -146,6 +145,9 @@ impl Receiver {
 
     fn take_data(&mut self, ring: &Ring, completion: Completion) {
         let (len, is_open) = (completion.count().unwrap_or(0), self.phase == Phase::Open);
+        if is_open && self.buffered.is_empty() {
+            with_empty(&mut self.buffered, |buffer| borrow_spare(buffer, len));
+        }
         match (ring.buffers(), cqueue::buffer_select(completion.flags)) {
             (Some(buffers), Some(id)) if is_open => buffers.consume(id, len, |bytes| self.buffered.extend(bytes)),
             (Some(buffers), Some(id)) => buffers.consume(id, len, |_| ()),
@@ -157,4 +159,11 @@ impl Receiver {
             _ => {}
         }
     }
+}
+
+/// Lets `change` replace the memory of an empty queue.
+fn with_empty(queue: &mut VecDeque<u8>, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut buffer = Vec::from(std::mem::take(queue));
+    change(&mut buffer);
+    *queue = buffer.into();
 }
