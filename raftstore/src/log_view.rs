@@ -89,8 +89,9 @@ impl LogView {
     }
 
     /// Appends contiguous `entries`, replacing all existing entries from the first one's index on.
-    pub(crate) fn append(&mut self, entries: Vec<Entry>) {
-        let Some(first) = entries.first().map(|entry| entry.index) else { return };
+    pub(crate) fn append(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        let mut entries = entries.into_iter().peekable();
+        let Some(first) = entries.peek().map(|entry| entry.index) else { return };
         assert!(
             self.truncated < first && first <= self.last + 1,
             "appending at {first} to a log of ({}, {}]",

@@ -76,17 +76,30 @@ pub(crate) struct Batches {
 pub(crate) fn split_by_dependency(messages: Vec<Message>, pending: &PendingPersists) -> Batches {
     let mut batches = Batches::default();
     let (vote, log) = (pending.last_vote(), pending.last());
-    for message in messages {
-        let batch = match dependency(&message) {
-            Dependency::Log if log.is_some() => &mut batches.after_log,
-            Dependency::Vote if vote.is_some() => &mut batches.after_vote,
-            _ => &mut batches.immediate,
-        };
-        batch.push(message);
+    let awaited = |message: &Message| match dependency(message) {
+        Dependency::Log if log.is_some() => Dependency::Log,
+        Dependency::Vote if vote.is_some() => Dependency::Vote,
+        _ => Dependency::Nothing,
+    };
+    // Usually all messages wait for the same, and keep their list.
+    match messages.first().map(awaited) {
+        Some(first) if messages.iter().all(|message| awaited(message) == first) => *batches.after(first) = messages,
+        _ => messages.into_iter().for_each(|message| batches.after(awaited(&message)).push(message)),
     }
     batches
 }
 
+impl Batches {
+    fn after(&mut self, dependency: Dependency) -> &mut Vec<Message> {
+        match dependency {
+            Dependency::Nothing => &mut self.immediate,
+            Dependency::Vote => &mut self.after_vote,
+            Dependency::Log => &mut self.after_log,
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Dependency {
     Nothing,
     Vote,

@@ -8,7 +8,6 @@ use executor::{Class, MailboxReceiver, Task};
 use proto::basalt::ReplicaService;
 use proto::deadlock::DeadlockService;
 use proto::logbackup::LogBackupService;
-use proto::raft_serverpb::RaftMessage;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
 use shard::{
@@ -102,7 +101,7 @@ pub(crate) fn start(
     Dispatcher { max_ts_sync, reader, server, health }
 }
 
-fn handle_raft_messages(host: &CoreHost, coordinator: Option<&Rc<Coordinator>>, mut messages: Vec<RaftMessage>) {
+fn handle_raft_messages(host: &CoreHost, coordinator: Option<&Rc<Coordinator>>, mut messages: shard::RaftMessages) {
     if let Some(coordinator) = coordinator {
         let is_unknown = |region| host.local(region).is_err() && host.route(region) == CoreId(0);
         for message in messages.extract_if(.., |message| is_unknown(RegionId(message.region_id))) {

@@ -17,13 +17,18 @@ use crate::shared::resources::NodeResources;
 use crate::types::config::ShardConfig;
 use crate::types::follower_limits::FollowerLimits;
 use crate::types::metrics::ShardMetrics;
+use crate::types::outgoing::Outgoing;
 use crate::types::report::{PeerView, RegionReport};
 use crate::types::tombstone::Tombstone;
 
 /// A shard's connection to other stores.
 pub trait Transport {
     /// Sends a Raft message to another store. The message may be lost.
-    fn send_raft(&self, to: StoreId, message: raft_serverpb::RaftMessage);
+    fn send(&self, to: StoreId, message: Outgoing);
+    /// Like [`send`](Self::send), for a message whose payload is already encoded.
+    fn send_raft(&self, to: StoreId, message: raft_serverpb::RaftMessage) {
+        self.send(to, message.into());
+    }
     /// Returns a channel to `store` for small RPCs, or `None` if the store is unknown.
     fn channel(&self, store: StoreId) -> LocalFuture<Option<Rc<dyn Channel>>>;
     /// Returns a dedicated connection to `store` for one snapshot, or `None` if the store is unknown.

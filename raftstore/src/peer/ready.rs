@@ -31,8 +31,11 @@ impl Peer {
         let entries = ready.take_entries();
         let committed = ready.take_committed_entries();
         let reads = ready.take_read_states();
-        let mut messages = ready.take_messages();
-        messages.append(&mut ready.take_persisted_messages());
+        // A `Ready` has its messages in one of the two lists.
+        let mut messages = ready.take_persisted_messages();
+        if messages.is_empty() {
+            messages = ready.take_messages();
+        }
         let carries_commit =
             |message: &&Message| matches!(message.msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat);
         let sent_commit = messages.iter().filter(carries_commit).map(|message| message.commit).max();
@@ -49,7 +52,7 @@ impl Peer {
         let batches = split_by_dependency(messages, &self.pending_persists);
         self.send(batches.immediate, None);
         if persist {
-            self.node.mut_store().append(entries.clone());
+            self.node.mut_store().append(entries.iter().cloned());
             self.effects.push_back(Effect::Persist {
                 number,
                 hard_state: (hard_state != self.hard_state).then_some(hard_state),

@@ -1,13 +1,14 @@
 //! Receives Raft messages and snapshots from other stores.
 
+use std::future::poll_fn;
 use std::rc::Rc;
 
 use base::{ClusterId, StoreId};
-use proto::raft_serverpb::{Done, RaftMessage};
+use bytes::Bytes;
+use proto::raft_serverpb::Done;
 use proto::rpc::{CallContext, Code, Inbound, Outbound, RawInbound, RawOutbound, Status};
-use proto::tikvpb::BatchRaftMessage;
 
-use shard::{CLUSTER_ID_KEY, CoreHost, SMALL_BATCH_BYTES, TO_STORE_ID_KEY, snapshot};
+use shard::{CLUSTER_ID_KEY, CoreHost, RaftMessages, SMALL_BATCH_BYTES, TO_STORE_ID_KEY, decode_frame, snapshot};
 
 /// Messages to receive before yielding to other tasks.
 const MESSAGES_PER_PASS: usize = 256;
@@ -42,21 +43,22 @@ pub(super) async fn serve(
         inbound.exempt_small_messages(SMALL_BATCH_BYTES);
     }
     let done = match method.as_str() {
-        "Raft" => receive_messages(&host, Inbound::new(inbound), |message: RaftMessage| vec![message]).await?,
-        "BatchRaft" => receive_messages(&host, Inbound::new(inbound), |batch: BatchRaftMessage| batch.msgs).await?,
+        "Raft" => receive_messages(&host, inbound, |one| Ok(vec![proto::rpc::decode(one.clone())?])).await?,
+        "BatchRaft" => receive_messages(&host, inbound, decode_frame).await?,
         _ => snapshot::receive(&host, Inbound::new(inbound)).await?,
     };
     Outbound::new(outbound).send(&done).await
 }
 
-async fn receive_messages<M: prost::Message + Default>(
+async fn receive_messages(
     host: &Rc<CoreHost>,
-    mut inbound: Inbound<M>,
-    unpack: impl Fn(M) -> Vec<RaftMessage>,
+    mut inbound: Box<dyn RawInbound>,
+    decode: fn(&Bytes) -> Result<RaftMessages, Status>,
 ) -> Result<Done, Status> {
     let mut received = 0;
-    while let Some(item) = inbound.next().await? {
-        let messages = unpack(item);
+    while let Some(frame) = poll_fn(|cx| inbound.poll_message(cx)).await.transpose()? {
+        let messages = decode(&frame)?;
+        drop(frame);
         host.node.resources.removed_stores.check(messages.first().and_then(|message| message.from_peer))?;
         let mut recipients = messages.iter().filter_map(|message| message.to_peer);
         if recipients.any(|to| to.store_id != 0 && to.store_id != host.node.store.0) {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use base::{PeerId, RegionId};
 
-use super::record::{HardState, Lifecycle, LogEffect, LogEntry, Position, Record};
+use super::record::{EntryData, HardState, Lifecycle, LogEffect, Position, Record};
 use super::retention::Retention;
 use super::runs::{BlockAddr, LiveUsage, Run, Runs};
 
@@ -86,7 +86,14 @@ impl PeerLog {
 
     /// Indexes `entries`, which start at index `first`. New entries replace all entries from `first` on. Entries that a
     /// purge has `rewritten` replace only those with the same indexes.
-    fn put_entries(&mut self, first: u64, entries: &[LogEntry], rewritten: bool, at: BlockAddr, usage: &mut LiveUsage) {
+    fn put_entries(
+        &mut self,
+        first: u64,
+        entries: &[impl EntryData],
+        rewritten: bool,
+        at: BlockAddr,
+        usage: &mut LiveUsage,
+    ) {
         let skip = (self.truncated.index + 1).saturating_sub(first);
         let entries = entries.get(usize::try_from(skip).unwrap_or(usize::MAX)..);
         let mut first = first + skip;
@@ -94,11 +101,11 @@ impl PeerLog {
             self.runs.cut_from(first, usage);
         }
         let entries = entries.unwrap_or(&[]);
-        for same_term in entries.chunk_by(|a, b| a.term == b.term) {
-            let bytes: usize = same_term.iter().map(|entry| entry.data.len() + 8).sum();
+        for same_term in entries.chunk_by(|a, b| a.term() == b.term()) {
+            let bytes: usize = same_term.iter().map(|entry| entry.encoded_len() + 8).sum();
             let run = Run {
                 first,
-                term: same_term[0].term,
+                term: same_term[0].term(),
                 segment: at.segment,
                 count: u32::try_from(same_term.len()).expect("a record holds fewer entries"),
                 bytes: u32::try_from(bytes).expect("a record is smaller"),
@@ -167,9 +174,7 @@ impl Index {
                 }
             }
             Record::Entries { region, peer, first_index, entries } => {
-                if let Some((log, usage)) = self.peer(*region, *peer) {
-                    log.put_entries(*first_index, entries, rewritten, at, usage);
-                }
+                self.apply_entries((*region, *peer), *first_index, entries, rewritten, at);
             }
             Record::Truncated { region, peer, at: to } => {
                 if let Some((log, usage)) = self.peer(*region, *peer)
@@ -185,6 +190,20 @@ impl Index {
                 }
             }
             Record::Lifecycle(lifecycle) => self.apply_lifecycle(lifecycle, rewritten, len, at),
+        }
+    }
+
+    /// Like [`apply`](Self::apply), for a [`Record::Entries`].
+    pub(crate) fn apply_entries(
+        &mut self,
+        (region, peer): (RegionId, PeerId),
+        first_index: u64,
+        entries: &[impl EntryData],
+        rewritten: bool,
+        at: BlockAddr,
+    ) {
+        if let Some((log, usage)) = self.peer(region, peer) {
+            log.put_entries(first_index, entries, rewritten, at, usage);
         }
     }
 

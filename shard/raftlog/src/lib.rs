@@ -43,7 +43,7 @@ pub use disk::{Disk, DiskFile, LogFiles, SyncProbe};
 pub use open::{EngineState, LogCorruption, OpenError, Recovered, RecoveredPeer, RecoveryStats};
 pub use purge::PurgeStats;
 pub use read::ReadError;
-pub use record::{HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, Record, Scope};
+pub use record::{EntryData, HardState, Lifecycle, LifecycleKind, LogEffect, LogEntry, Position, Record, Scope};
 pub use write::CommitStats;
 
 use index::Index;
@@ -173,6 +173,23 @@ impl<D: Disk> RaftLog<D> {
         state.check()?;
         state.check_record(&record)?;
         state.append(record, false)
+    }
+
+    /// Like [`append`](Self::append) of a [`Record::Entries`], for entries that are not encoded yet.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub fn append_entries(
+        &self,
+        region: RegionId,
+        peer: PeerId,
+        first_index: u64,
+        entries: &[impl EntryData],
+    ) -> Result<(), LogError> {
+        let mut state = self.state.borrow_mut();
+        state.check()?;
+        state.check_entries(region, peer, first_index)?;
+        state.append_entries((region, peer), first_index, entries, false)
     }
 
     /// Returns the size of the appended records that are not durable yet.

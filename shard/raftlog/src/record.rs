@@ -37,6 +37,30 @@ pub struct LogEntry {
     pub data: Bytes,
 }
 
+/// An entry that the log can encode into a block. It is read back as a [`LogEntry`].
+pub trait EntryData {
+    /// Returns the term of the entry.
+    fn term(&self) -> u64;
+    /// Returns the number of bytes that [`encode`](Self::encode) appends.
+    fn encoded_len(&self) -> usize;
+    /// Appends the encoded `eraftpb.Entry`.
+    fn encode(&self, out: &mut Vec<u8>);
+}
+
+impl EntryData for LogEntry {
+    fn term(&self) -> u64 {
+        self.term
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.data.len()
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.data);
+    }
+}
+
 /// A log record. Records of a peer whose id is below that of the region's newest peer are rejected.
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "the field names say it all")]
@@ -157,47 +181,61 @@ const EFFECT_START: u8 = 1;
 const EFFECT_END: u8 = 2;
 
 /// Encodes a record. `rewritten` marks it as a copy that a purge made.
-pub(crate) fn encode(record: &Record, rewritten: bool) -> Encoded<'_> {
-    let mut body = Vec::with_capacity(64);
-    let mut tail = &[][..];
-    let kind = match record {
+pub(crate) fn encode(record: &Record, rewritten: bool) -> Encoded<'_, LogEntry> {
+    let mut head = Vec::new();
+    let (kind, numbers): (u8, &[u64]) = match record {
         Record::HardState { region, peer, state } => {
-            varints(&mut body, &[region.0, peer.0]);
-            encode_hard_state(state, &mut body);
-            HARD_STATE
+            (HARD_STATE, &[region.0, peer.0, state.term, state.vote, state.commit])
         }
         Record::Entries { region, peer, first_index, entries } => {
-            varints(&mut body, &[region.0, peer.0, *first_index, entries.len() as u64]);
-            tail = entries;
-            ENTRIES
+            return encode_run((*region, *peer), *first_index, entries, rewritten);
         }
-        Record::Truncated { region, peer, at } => {
-            varints(&mut body, &[region.0, peer.0, at.index, at.term]);
-            TRUNCATED
-        }
+        Record::Truncated { region, peer, at } => (TRUNCATED, &[region.0, peer.0, at.index, at.term]),
         Record::CorruptionMark { region, peer, is_corrupt } => {
-            varints(&mut body, &[region.0, peer.0, u64::from(*is_corrupt)]);
-            CORRUPTION_MARK
+            (CORRUPTION_MARK, &[region.0, peer.0, u64::from(*is_corrupt)])
         }
         Record::Lifecycle(lifecycle) => {
-            encode_lifecycle(lifecycle, &mut body);
-            LIFECYCLE
+            encode_lifecycle(lifecycle, &mut head);
+            (LIFECYCLE, &[])
         }
     };
-    let body_len = body.len() + tail.iter().map(entry_len).sum::<usize>();
-    Encoded { kind: kind | if rewritten { REWRITTEN } else { 0 }, body_len, head: body, tail }
+    Encoded::new(kind, rewritten, numbers, head, &[])
 }
+
+/// Like [`encode`], for a [`Record::Entries`].
+pub(crate) fn encode_run<E: EntryData>(
+    (region, peer): (RegionId, PeerId),
+    first_index: u64,
+    entries: &[E],
+    rewritten: bool,
+) -> Encoded<'_, E> {
+    Encoded::new(ENTRIES, rewritten, &[region.0, peer.0, first_index, entries.len() as u64], Vec::new(), entries)
+}
+
+/// The most integers at the start of a record's body.
+const NUMBERS_MAX: usize = 5;
 
 /// A record whose encoded length is known, so that it can be assigned to a block before its entries are copied.
-pub(crate) struct Encoded<'a> {
+pub(crate) struct Encoded<'a, E> {
     kind: u8,
     body_len: usize,
-    /// The body is `head` followed by the entries of `tail`.
+    /// The body is the first `count` of `numbers`, then `head`, then the entries of `tail`.
+    numbers: [u64; NUMBERS_MAX],
+    count: usize,
     head: Vec<u8>,
-    tail: &'a [LogEntry],
+    tail: &'a [E],
 }
 
-impl Encoded<'_> {
+impl<'a, E: EntryData> Encoded<'a, E> {
+    #[inline]
+    fn new(kind: u8, rewritten: bool, used: &[u64], head: Vec<u8>, tail: &'a [E]) -> Encoded<'a, E> {
+        let mut numbers = [0; NUMBERS_MAX];
+        numbers[..used.len()].copy_from_slice(used);
+        let numbers_len: usize = used.iter().copied().map(encoded_len_varint).sum();
+        let body_len = numbers_len + head.len() + tail.iter().map(entry_len).sum::<usize>();
+        Encoded { kind: kind | if rewritten { REWRITTEN } else { 0 }, body_len, numbers, count: used.len(), head, tail }
+    }
+
     /// Returns the number of bytes that [`put`](Self::put) appends.
     pub(crate) fn len(&self) -> usize {
         1 + encoded_len_varint(self.body_len as u64) + self.body_len
@@ -210,6 +248,7 @@ impl Encoded<'_> {
         out.reserve(self.len() + 3);
         out.push(self.kind);
         encode_varint(self.body_len as u64, out);
+        varints(out, &self.numbers[..self.count]);
         out.extend_from_slice(&self.head);
         self.tail.iter().for_each(|entry| encode_entry(entry, out));
         assert_eq!(out.len(), end, "the encoded length must match the computed length");
@@ -235,13 +274,14 @@ fn encode_entries(entries: &[LogEntry], out: &mut Vec<u8>) {
     entries.iter().for_each(|entry| encode_entry(entry, out));
 }
 
-fn encode_entry(entry: &LogEntry, out: &mut Vec<u8>) {
-    encode_varint(entry.term, out);
-    bytes(out, &entry.data);
+fn encode_entry(entry: &impl EntryData, out: &mut Vec<u8>) {
+    varints(out, &[entry.term(), entry.encoded_len() as u64]);
+    entry.encode(out);
 }
 
-fn entry_len(entry: &LogEntry) -> usize {
-    encoded_len_varint(entry.term) + encoded_len_varint(entry.data.len() as u64) + entry.data.len()
+fn entry_len(entry: &impl EntryData) -> usize {
+    let len = entry.encoded_len();
+    encoded_len_varint(entry.term()) + encoded_len_varint(len as u64) + len
 }
 
 fn encode_lifecycle(lifecycle: &Lifecycle, out: &mut Vec<u8>) {

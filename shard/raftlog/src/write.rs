@@ -16,9 +16,11 @@ use executor::{AlignedBuf, FillRate};
 use super::block::{self, Flags, Header, UNIT};
 use super::file_keys::FileKeys;
 use super::purge::is_full;
-use super::record::{self, LogEffect, LogEntry};
+use super::record::{self, Encoded, EntryData, LogEffect};
 use super::runs::BlockAddr;
 use super::{Disk, DiskFile, Index, LogConfig, LogError, RECORD_BYTES_MAX, RaftLog, Record};
+
+const EXPECTED_BLOCK_BYTES_MAX: usize = 64 << 10;
 
 /// The result of a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,6 +92,8 @@ pub(crate) struct State<F> {
     pub(crate) discard: Vec<Segment<F>>,
     pub(crate) segment_units: u32,
     block_bytes: usize,
+    /// The initial capacity of the next block, which is likely to be as large as the last one.
+    expected_block_bytes: usize,
     encryption: Encryption,
     /// Whether new blocks are encrypted.
     pub(crate) is_encrypted: bool,
@@ -128,6 +132,7 @@ impl<F> State<F> {
             discard: Vec::new(),
             segment_units: u32::try_from(config.segment_bytes / UNIT as u64).expect("a segment is below 16 TiB"),
             block_bytes: config.block_bytes,
+            expected_block_bytes: 0,
             encryption: config.encryption.clone(),
             is_encrypted: config.encryption.is_enabled(),
             foreign_below: 0,
@@ -170,10 +175,7 @@ impl<F> State<F> {
             Record::HardState { region, peer, .. }
             | Record::Truncated { region, peer, .. }
             | Record::CorruptionMark { region, peer, .. } => stale(*region, *peer),
-            Record::Entries { region, peer, first_index, .. } => {
-                stale(*region, *peer)?;
-                self.check_follows(*region, *peer, *first_index)
-            }
+            Record::Entries { region, peer, first_index, .. } => self.check_entries(*region, *peer, *first_index),
             Record::Lifecycle(lifecycle) => {
                 for effect in &lifecycle.effects {
                     if let LogEffect::Start { region, peer, .. } = effect {
@@ -185,8 +187,13 @@ impl<F> State<F> {
         }
     }
 
-    fn check_follows(&self, region: RegionId, peer: PeerId, first_index: u64) -> Result<(), LogError> {
-        let last_index = self.index.peers.get(&region).filter(|log| log.peer == peer).map_or(0, |log| log.last().index);
+    /// Like [`check_record`](Self::check_record), for a [`Record::Entries`].
+    pub(crate) fn check_entries(&self, region: RegionId, peer: PeerId, first_index: u64) -> Result<(), LogError> {
+        let last_index = match self.index.peers.get(&region) {
+            Some(log) if log.peer > peer => return Err(LogError::StalePeer { region, peer }),
+            Some(log) if log.peer == peer => log.last().index,
+            _ => 0,
+        };
         if first_index > last_index + 1 {
             return Err(LogError::Gap { region, first_index, last_index });
         }
@@ -200,24 +207,41 @@ impl<F> State<F> {
         {
             self.index.preserve_hard_states(lifecycle);
         }
-        let Record::Entries { region, peer, mut first_index, entries } = record else {
-            return self.append_whole(&record, rewritten);
-        };
-        // 64 bytes leave room for the record's other fields. Checking first ensures that no part is appended on error.
-        if let Some(entry) = entries.iter().find(|entry| entry.data.len() + 64 > RECORD_BYTES_MAX) {
-            return Err(LogError::TooLarge(entry.data.len()));
+        if let Record::Entries { region, peer, first_index, entries } = &record {
+            return self.append_entries((*region, *peer), *first_index, entries, rewritten);
         }
-        for chunk in split_entries(entries, self.block_bytes) {
-            let count = chunk.len() as u64;
-            let record = Record::Entries { region, peer, first_index, entries: chunk };
-            self.append_whole(&record, rewritten)?;
-            first_index += count;
-        }
+        let bytes = record::encode(&record, rewritten);
+        let at = self.put(&bytes)?;
+        self.index.apply(&record, rewritten, bytes.len(), at);
         Ok(())
     }
 
-    fn append_whole(&mut self, record: &Record, rewritten: bool) -> Result<(), LogError> {
-        let bytes = record::encode(record, rewritten);
+    /// Like [`append`](Self::append), for entries. They become records of about one block each.
+    pub(crate) fn append_entries(
+        &mut self,
+        owner: (RegionId, PeerId),
+        mut first_index: u64,
+        mut entries: &[impl EntryData],
+        rewritten: bool,
+    ) -> Result<(), LogError> {
+        // 64 bytes leave room for the record's other fields. Checking first ensures that no part is appended on error.
+        if let Some(len) = entries.iter().map(EntryData::encoded_len).find(|len| len + 64 > RECORD_BYTES_MAX) {
+            return Err(LogError::TooLarge(len));
+        }
+        loop {
+            let run;
+            (run, entries) = entries.split_at(entries_per_record(entries, self.block_bytes));
+            let at = self.put(&record::encode_run(owner, first_index, run, rewritten))?;
+            self.index.apply_entries(owner, first_index, run, rewritten, at);
+            if entries.is_empty() {
+                return Ok(());
+            }
+            first_index += run.len() as u64;
+        }
+    }
+
+    /// Copies a record into the open block, and returns that block's address.
+    fn put(&mut self, bytes: &Encoded<'_, impl EntryData>) -> Result<BlockAddr, LogError> {
         if bytes.len() > RECORD_BYTES_MAX {
             return Err(LogError::TooLarge(bytes.len()));
         }
@@ -230,13 +254,14 @@ impl<F> State<F> {
         }
         let mut open = match self.open.take() {
             Some(open) => open,
-            None => OpenBlock { at: self.allocate_block(self.units_bound(bytes.len())), records: Vec::new(), count: 0 },
+            None => {
+                let records = Vec::with_capacity(self.expected_block_bytes.max(bytes.len() + 3));
+                OpenBlock { at: self.allocate_block(self.units_bound(bytes.len())), records, count: 0 }
+            }
         };
         bytes.put(&mut open.records);
         open.count += 1;
-        self.index.apply(record, rewritten, bytes.len(), open.at);
-        self.open = Some(open);
-        Ok(())
+        Ok(self.open.insert(open).at)
     }
 
     /// Returns an upper bound on the units of a new block with `length` bytes of records.
@@ -258,6 +283,7 @@ impl<F> State<F> {
     /// Closes the open block, if any.
     fn close(&mut self) {
         if let Some(open) = self.open.take() {
+            self.expected_block_bytes = open.records.len().next_power_of_two().min(EXPECTED_BLOCK_BYTES_MAX);
             self.push_closed(open.at, open.records, open.count, Flags::DATA);
         }
     }
@@ -377,21 +403,15 @@ struct Write<F> {
     buffer: AlignedBuf,
 }
 
-/// Splits entries into groups of about one block each.
-fn split_entries(entries: Vec<LogEntry>, block_bytes: usize) -> Vec<Vec<LogEntry>> {
-    let mut chunks = vec![Vec::new()];
+/// Returns how many of the first `entries` fill about one block: at least one, if there is any.
+fn entries_per_record(entries: &[impl EntryData], block_bytes: usize) -> usize {
     let mut bytes = 0;
-    for entry in entries {
+    let is_beyond = |(at, entry): (usize, _)| {
         // 16 bytes are an allowance for the entry's term and length.
-        let len = entry.data.len() + 16;
-        if bytes > 0 && bytes + len > block_bytes {
-            chunks.push(Vec::new());
-            bytes = 0;
-        }
-        bytes += len;
-        chunks.last_mut().expect("never empty").push(entry);
-    }
-    chunks
+        bytes += EntryData::encoded_len(entry) + 16;
+        at > 0 && bytes > block_bytes
+    };
+    entries.iter().enumerate().position(is_beyond).unwrap_or(entries.len())
 }
 
 /// Whether a commit may use the last spare segment when no file can be created. That spare is reserved, so that an open

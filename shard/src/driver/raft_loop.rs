@@ -17,7 +17,7 @@ use base::{Instant, hash};
 use engine::EngineError;
 use futures_channel::oneshot;
 use futures_util::FutureExt as _;
-use raftlog::{RaftLog, Record};
+use raftlog::RaftLog;
 use raftstore::Input as RaftInput;
 
 use crate::admin::merge::{check_merge, step_merge_proposal_done, tick_merge};
@@ -352,11 +352,10 @@ impl RaftLoop {
     /// The injected bug that applies entries and responds before the log write.
     async fn apply_unlogged(&mut self) -> Result<(), ShardFailure> {
         notify_persisted(&self.shard, &mut self.ready, &self.log);
-        let mut records: Vec<Record> = self.ready.drain_records().collect();
+        let records = self.ready.drain_records().collect();
         collect_effects(&self.shard, &mut self.ready);
         self.apply(Vec::new()).await?;
-        records.extend(self.ready.drain_records());
-        records.into_iter().for_each(|record| self.ready.add_record(record));
+        self.ready.restore_records(records);
         Ok(())
     }
 

@@ -343,6 +343,9 @@ impl PeerState {
 
     /// Releases the reads whose read index is applied, and renews the lease on a leader.
     pub(crate) fn finish_reads(&mut self, ctx: &ShardContext, ready: &mut ReadyBatch) {
+        if self.lease.is_idle() {
+            return;
+        }
         let applied = self.meta.applied_index;
         self.lease.on_applied(applied);
         let is_ready = |request: &ReadIndexRequest| request.index.is_some_and(|index| index <= applied);

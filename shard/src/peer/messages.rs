@@ -13,7 +13,7 @@ use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::ShardContext;
 use crate::peer::state::PeerState;
-use crate::types::{InjectedBug, ReadyBatch, ShardConfig, add};
+use crate::types::{InjectedBug, Outgoing, ReadyBatch, ShardConfig, add};
 
 /// Maximum senders outside the region's configuration that a peer remembers in order to respond to them.
 const PEER_CACHE_MAX: usize = 16;
@@ -82,6 +82,12 @@ impl Contacts {
 impl PeerState {
     /// Wraps `message` for the transport. Returns `None` if the recipient's store is unknown.
     pub(crate) fn envelope(&self, message: &Message) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
+        let (to, envelope) = self.empty_envelope(message)?;
+        Some((to, raft_serverpb::RaftMessage { message: message.encode_to_vec().into(), ..envelope }))
+    }
+
+    #[inline]
+    fn empty_envelope(&self, message: &Message) -> Option<(StoreId, raft_serverpb::RaftMessage)> {
         let region = &self.meta.region;
         let listed = region.peers.iter().find(|peer| peer.id == message.to);
         let to = *listed.or_else(|| self.replication.contacts.peer_cache.get(&message.to))?;
@@ -95,7 +101,6 @@ impl PeerState {
             region_id: region.id,
             from_peer: Some(self.meta.peer),
             to_peer: Some(to),
-            message: message.encode_to_vec().into(),
             region_epoch: region.region_epoch,
             start_key,
             end_key,
@@ -150,20 +155,22 @@ impl PeerState {
     pub(crate) fn send_messages(
         &self,
         ctx: &ShardContext,
-        messages: &[Message],
+        messages: Vec<Message>,
         after_log: bool,
         ready: &mut ReadyBatch,
     ) {
-        let envelopes = messages.iter().filter_map(|message| Some((message.msg_type(), self.envelope(message)?)));
         let disk_usage = ctx.disk().to_wire() as i32;
-        for (kind, (to, envelope)) in envelopes {
-            let extra_ctx = self.with_heartbeat_context(ctx, kind, envelope.extra_ctx);
-            let envelope = raft_serverpb::RaftMessage { disk_usage, extra_ctx, ..envelope };
-            if after_log && !is_sent_early(&ctx.config, &envelope) {
-                ready.after_log().messages.push((to, envelope));
+        for message in messages {
+            let kind = message.msg_type();
+            let Some((to, envelope)) = &mut self.empty_envelope(&message) else { continue };
+            envelope.disk_usage = disk_usage;
+            envelope.extra_ctx = self.with_heartbeat_context(ctx, kind, std::mem::take(&mut envelope.extra_ctx));
+            let outgoing = Outgoing::new(envelope, message);
+            if after_log && !is_sent_early(&ctx.config, kind) {
+                ready.after_log().messages.push((*to, outgoing));
             } else {
                 add(&ctx.metrics.raft_sent_total, 1);
-                ctx.transport.send_raft(to, envelope);
+                ctx.transport.send(*to, outgoing);
             }
         }
     }
@@ -226,13 +233,12 @@ impl PeerState {
 }
 
 /// Returns whether an injected bug sends this message before it is durable.
-fn is_sent_early(config: &ShardConfig, envelope: &raft_serverpb::RaftMessage) -> bool {
-    let kind = match config.injected_bug {
-        Some(InjectedBug::AckBeforeSync) => MessageType::MsgAppendResponse,
-        Some(InjectedBug::VoteBeforePersist) => MessageType::MsgRequestVoteResponse,
-        _ => return false,
-    };
-    Message::decode(envelope.message.clone()).is_ok_and(|message| message.msg_type() == kind)
+fn is_sent_early(config: &ShardConfig, kind: MessageType) -> bool {
+    match config.injected_bug {
+        Some(InjectedBug::AckBeforeSync) => kind == MessageType::MsgAppendResponse,
+        Some(InjectedBug::VoteBeforePersist) => kind == MessageType::MsgRequestVoteResponse,
+        _ => false,
+    }
 }
 
 /// Builds the response that tells a peer that its region has merged into `target`, given in its pre-merge state.

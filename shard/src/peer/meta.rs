@@ -15,6 +15,8 @@ use crate::peer::state::PeerState;
 use crate::peer::stats::RegionStats;
 use crate::types::{PeerExtra, PeerRecord, Tombstone, apply_state, peer_extra_key};
 
+const USUAL_APPLY_STATE_BYTES: usize = 128;
+
 /// The initial log index and term of a new region, as TiKV's `RAFT_INIT_LOG_INDEX`.
 pub(crate) const INITIAL_INDEX: u64 = 5;
 
@@ -82,10 +84,11 @@ impl PeerMeta {
 
     /// Adds the apply state to `batch`, which holds the effects of the entries up to it.
     pub(crate) fn put_applied(&self, batch: &mut EncodedBatch) {
-        let mut state = apply_state(self.applied_index, self.applied_term).encode_to_vec();
+        let mut state = Vec::with_capacity(USUAL_APPLY_STATE_BYTES);
+        apply_state(self.applied_index, self.applied_term).encode_raw(&mut state);
         let extra = ApplyExtra { apply_hash: self.apply_hash.record(), stats: Some(self.stats_record()) };
         // The two messages are concatenated. Each decoder skips the other's fields as unknown.
-        extra.encode(&mut state).expect("encoding into a Vec cannot fail");
+        extra.encode_raw(&mut state);
         batch.put(Cf::Raft, &base::keys::apply_state(self.region_id()), &state);
     }
 

@@ -365,6 +365,10 @@ impl PeerState {
 
     /// Adds this region's operations in `batch` to the delta, if a pre-copy is running.
     pub(crate) fn record_delta(&mut self, batch: &EncodedBatch) {
+        // Mutable access would allocate the migration state of every peer that applies.
+        if self.migration.delta.is_none() {
+            return;
+        }
         let Some(delta) = &mut self.migration.delta else { return };
         let (lower, upper) = data_range(&self.meta.region.start_key, &self.meta.region.end_key);
         let is_own = |key: &[u8]| (&lower[..]..&upper[..]).contains(&key);

@@ -12,7 +12,7 @@ use crate::peer::{PeerState, Phase, WriteResponse};
 use crate::raft::delayed_apply::queue_committed;
 use crate::raft::log_writer::LogWriter;
 use crate::state::{PeerInput, Shard, wake};
-use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, add, decode_entries, log_entry};
+use crate::types::{Fetch, InjectedBug, ReadyBatch, RegionError, add, decode_entries};
 
 /// A log read for a lagging follower waits while more than this is queued for its store. The log is faster than a
 /// long link, and an overflowing queue would make Raft send everything in flight again.
@@ -42,10 +42,8 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
                 let state = HardState { term: state.term, vote: state.vote, commit: state.commit };
                 ready.add_record(Record::HardState { region, peer: region_peer, state });
             }
-            if let Some(first) = entries.first() {
-                let first_index = first.index;
-                let entries = entries.iter().map(log_entry).collect();
-                ready.add_record(Record::Entries { region, peer: region_peer, first_index, entries });
+            if !entries.is_empty() {
+                ready.add_entries(region, region_peer, entries);
             }
             ready.add_persisted(region, number);
         }
@@ -90,7 +88,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
             peer.role.readable |= shard.ctx.config.is_injected(InjectedBug::NewLeaderReadsBeforeApply);
         }
         Effect::Send { messages, after_persist } => {
-            peer.send_messages(&shard.ctx, &messages, after_persist.is_some(), ready)
+            peer.send_messages(&shard.ctx, messages, after_persist.is_some(), ready)
         }
         Effect::FetchEntries { low, high, max_bytes } => {
             ready.add_fetch(Fetch { region, low, high, max_bytes });
@@ -134,9 +132,9 @@ pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch, log: &LogW
 
 /// Sends the messages and vote replies that waited for the log write.
 pub(crate) fn send_persisted_messages(shard: &Shard, ready: &mut ReadyBatch) {
-    for (to, envelope) in ready.durable().messages.drain(..) {
+    for (to, message) in ready.durable().messages.drain(..) {
         add(&shard.ctx.metrics.raft_sent_total, 1);
-        shard.ctx.transport.send_raft(to, envelope);
+        shard.ctx.transport.send(to, message);
     }
     for vote in ready.durable().votes.drain(..) {
         // The caller may have dropped its receiver.

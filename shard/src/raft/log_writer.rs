@@ -17,7 +17,7 @@ use crate::raft::prefault::prefault;
 use crate::shared::DiskUsage;
 use crate::shared::log_budget::{SMALL_WRITE_BYTES, WriteSamples};
 use crate::state::{Input, Shard, WRITE_PAUSE_MAX};
-use crate::types::{InjectedBug, ReadyBatch, ShardFailure, add, log_failed};
+use crate::types::{InjectedBug, ReadyBatch, ShardFailure, Unwritten, add, log_failed};
 
 /// Minimum interval of log maintenance, which a log on a full disk would otherwise request continuously.
 pub(super) const LOG_MAINTENANCE_INTERVAL: Duration = Duration::from_millis(50);
@@ -142,7 +142,12 @@ impl LogWriter {
 
     /// Appends the turn's records, for [`sync`](Self::sync) to write.
     pub(crate) fn append_all(&self, ready: &mut ReadyBatch) -> Result<(), ShardFailure> {
-        ready.drain_records().try_for_each(|record| self.append(record))
+        ready.drain_records().try_for_each(|record| match record {
+            Unwritten::Entries { region, peer, entries } => {
+                self.log.append_entries(region, peer, entries[0].0.index, &entries).map_err(log_failed)
+            }
+            Unwritten::Other(record) => self.append(record),
+        })
     }
 
     /// Takes a write from the node's budget for the entries of `ready`. Returns when it may start, unless that is now.

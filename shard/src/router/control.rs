@@ -10,7 +10,7 @@ use engine::EncodedBatch;
 use mvcc::Cf;
 use mvcc::txn::TimeStamp;
 use proto::rpc::Status;
-use proto::{deadlock, kvrpcpb, metapb, pdpb, raft_serverpb};
+use proto::{deadlock, kvrpcpb, metapb, pdpb};
 use raftlog::LogEntry;
 
 use crate::router::core::CoreHost;
@@ -19,6 +19,7 @@ use crate::router::raft_client::Lookup;
 use crate::router::region_map::MigrationTicket;
 use crate::shared::destroyed_ranges::DestroyedRange;
 use crate::state::{EngineRange, UninitializedVote};
+use crate::types::outgoing::RaftMessages;
 use crate::types::{
     ApplyingRecord, CoordinatorError, CoreLoad, MigrationError, Operator, PeerRecord, PeerView, RegionReport,
     ResolvedTimestamps, ShardDescription, TaskError, Tombstone,
@@ -30,7 +31,7 @@ pub enum Control {
     /// To every core: route updates.
     Routes(Vec<Route>),
     /// To the core of a region, or to core 0 if the region is unknown: Raft messages.
-    Raft(Vec<raft_serverpb::RaftMessage>),
+    Raft(RaftMessages),
     /// To every core: read its metrics.
     Metrics { reply: Reply<Vec<base::metrics::Family>> },
     /// To core 0.

@@ -1,7 +1,7 @@
 //! The state of one core: its shards, its routing table, and its mailbox.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use base::{Cancellation, ClusterId, CoreId, PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
 use executor::{MailboxReceiver, MailboxSender};
+use foldhash::fast::FixedState;
 use proto::raft_serverpb;
 use slab::Slab;
 
@@ -19,7 +20,7 @@ use crate::router::outbox::Outbox;
 use crate::shared::NodeResources;
 use crate::staging::Parts;
 use crate::state::{Latches, PeerInput, Shard};
-use crate::types::{ApiMode, InjectedBug, RegionError, add};
+use crate::types::{ApiMode, InjectedBug, RegionError, add, is_append};
 
 /// Maximum messages that a core takes from its mailbox at once.
 const MESSAGES_PER_PASS: usize = 256;
@@ -59,7 +60,7 @@ pub struct CoreHost {
     /// Indexed by the receiving core.
     outboxes: Vec<Rc<Outbox>>,
     shards: RefCell<BTreeMap<ShardId, Rc<Shard>>>,
-    routes: RefCell<BTreeMap<RegionId, ShardId>>,
+    routes: RefCell<HashMap<RegionId, ShardId, FixedState>>,
     /// Callbacks of the requests forwarded to other cores, by token.
     pending: RefCell<Slab<OnResponse>>,
     /// The number of requests forwarded since the last report of the load.
@@ -138,14 +139,14 @@ impl CoreHost {
 
     /// Routes Raft messages to their peers, or to core 0 if their region is unknown. Each other core gets one batch,
     /// which is dropped if that core is overloaded.
-    pub fn deliver(&self, messages: impl IntoIterator<Item = raft_serverpb::RaftMessage>) {
+    pub fn deliver(&self, messages: impl IntoIterator<Item = Box<raft_serverpb::RaftMessage>>) {
         let mut batches = BTreeMap::<CoreId, Vec<_>>::new();
         for message in messages {
             let region = RegionId(message.region_id);
             if region == RegionId(0) {
                 self.node.resources.liveness.receive(&message, executor::now());
             } else if let Ok(shard) = self.local(region) {
-                push_raft(&shard, Box::new(message));
+                push_raft(&shard, message);
             } else {
                 batches.entry(self.route(region)).or_default().push(message);
             }
@@ -207,7 +208,9 @@ impl CoreHost {
 
     /// Returns all routes, for the status page.
     pub fn routes(&self) -> Vec<(RegionId, ShardId)> {
-        self.routes.borrow().iter().map(|(region, shard)| (*region, *shard)).collect()
+        let mut routes: Vec<_> = self.routes.borrow().iter().map(|(region, shard)| (*region, *shard)).collect();
+        routes.sort_unstable();
+        routes
     }
 
     /// Applies route updates.
@@ -345,7 +348,7 @@ pub fn push_raft(shard: &Shard, message: Box<raft_serverpb::RaftMessage>) {
         observe_stalled(shard, &message);
     }
     // Heartbeats and votes have a higher limit than appends.
-    let is_append = super::raft_client::is_append(&message);
+    let is_append = is_append(&message.message);
     if !shard.inbox.push_raft(message, is_append) {
         add(&shard.ctx.metrics.raft_dropped_total, 1);
     }

@@ -30,15 +30,13 @@ use std::time::Duration;
 use base::{ClusterId, PeerId, RegionId, StoreId};
 use executor::{Class, Notify};
 use futures_util::FutureExt as _;
-use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Channel, Code, LocalFuture, Metadata, Status};
 use proto::tikvpb;
 
 use crate::context::Transport;
 use crate::shared::RemovedStores;
-use crate::types::{InjectedBug, MessageFaults, ShardConfig};
-pub(crate) use queue::is_append;
-use queue::{Queue, bounds_bytes, recipient};
+use crate::types::{InjectedBug, MessageFaults, Outgoing, ShardConfig, encode_frame};
+use queue::Queue;
 
 /// Bytes of appends in one batch.
 const DATA_BATCH_BYTES: usize = 1 << 20;
@@ -184,7 +182,7 @@ impl RaftClient {
     }
 
     /// Reports the recipients of `messages` as unreachable.
-    pub(super) fn report_dropped<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
+    pub(super) fn report_dropped<'a>(&self, messages: impl IntoIterator<Item = &'a Outgoing>) {
         if let Some(inner) = &self.0 {
             inner.report_unreachable(messages);
         }
@@ -192,7 +190,7 @@ impl RaftClient {
 }
 
 impl Transport for RaftClient {
-    fn send_raft(&self, to: StoreId, message: RaftMessage) {
+    fn send(&self, to: StoreId, message: Outgoing) {
         let Some(inner) = self.0.as_ref().filter(|inner| !inner.is_muted(&message)) else { return };
         match inner.faults {
             None => inner.queue(to, message),
@@ -228,15 +226,20 @@ impl Transport for RaftClient {
 }
 
 impl Inner {
-    fn is_muted(&self, message: &RaftMessage) -> bool {
-        let Some(store) = self.muted_store.as_ref().filter(|_| message.region_id != 0) else { return false };
-        message.from_peer.iter().chain(&message.to_peer).any(|peer| peer.store_id == store.load(Ordering::Relaxed))
+    fn is_muted(&self, message: &Outgoing) -> bool {
+        let store = self.muted_store.as_ref().map_or(0, |store| store.load(Ordering::Relaxed));
+        if store == 0 || message.recipient().0 == RegionId(0) {
+            return false;
+        }
+        let message = message.decoded();
+        message.from_peer.iter().chain(&message.to_peer).any(|peer| peer.store_id == store)
     }
 
-    fn queue(self: &Rc<Self>, to: StoreId, message: RaftMessage) {
-        let traffic = if self.is_all_data || is_append(&message) {
+    fn queue(self: &Rc<Self>, to: StoreId, message: Outgoing) {
+        // An empty append would be rejected if it overtook earlier ones.
+        let traffic = if self.is_all_data || message.append_position().is_some() {
             Traffic::Data
-        } else if bounds_bytes(&message) > CONTROL_BOUNDS_BYTES_MAX {
+        } else if message.bounds_bytes() > CONTROL_BOUNDS_BYTES_MAX {
             Traffic::LongBounds
         } else {
             Traffic::Control
@@ -267,7 +270,7 @@ impl Inner {
     }
 
     /// Like `queue`, but may drop, duplicate or delay the message. Only for tests.
-    fn queue_faulty(self: &Rc<Self>, to: StoreId, message: RaftMessage, faults: MessageFaults) {
+    fn queue_faulty(self: &Rc<Self>, to: StoreId, message: Outgoing, faults: MessageFaults) {
         let happens = |one_in| one_in > 0 && executor::with_rng(|rng| rng.one_in(one_in));
         if happens(faults.lose_one_in) {
             return;
@@ -324,9 +327,9 @@ impl Inner {
         config
     }
 
-    fn report_unreachable<'a>(&self, messages: impl IntoIterator<Item = &'a RaftMessage>) {
-        for (region, peer) in messages.into_iter().map(recipient).collect::<BTreeSet<_>>() {
-            (self.on_unreachable)(RegionId(region), PeerId(peer));
+    fn report_unreachable<'a>(&self, messages: impl IntoIterator<Item = &'a Outgoing>) {
+        for (region, peer) in messages.into_iter().map(Outgoing::recipient).collect::<BTreeSet<_>>() {
+            (self.on_unreachable)(region, peer);
         }
     }
 }
@@ -389,7 +392,7 @@ async fn stream(
     backoff: &mut Duration,
 ) -> Result<(), Status> {
     let (out, mut done) = tikvpb::TikvClient::new(channel).batch_raft(CallContext::default()).await?;
-    let raw = out.clone().into_raw();
+    let raw = out.into_raw();
     let batch_bytes = if traffic == Traffic::Data { DATA_BATCH_BYTES } else { CONTROL_BATCH_BYTES };
     loop {
         let msgs = connection.queue.borrow_mut().take(batch_bytes);
@@ -399,14 +402,14 @@ async fn stream(
                 ended = done.next().fuse() => return ended.map(drop),
             }
         }
-        let batch = tikvpb::BatchRaftMessage { msgs };
-        if let Err(status) = out.send(&batch).await {
+        let mut frame = encode_frame(&msgs);
+        if let Err(status) = poll_fn(|cx| raw.poll_send_parts(cx, &mut frame)).await {
             if let Some(inner) = inner.upgrade() {
-                inner.report_unreachable(&batch.msgs);
+                inner.report_unreachable(&msgs);
             }
             return Err(status);
         }
-        drop(batch);
+        drop(msgs);
         *backoff = BACKOFF.0;
         // Wait until most of the batch has been written.
         poll_fn(|cx| raw.poll_send(cx, &mut None)).await?;

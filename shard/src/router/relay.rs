@@ -20,13 +20,12 @@ use base::{CoreId, Instant, StoreId};
 use bytes::Bytes;
 use executor::{Class, MailboxReceiver, MailboxSender};
 use parking_lot::Mutex;
-use proto::raft_serverpb::RaftMessage;
 use proto::rpc::{CallContext, Channel, LocalFuture, Metadata, Status, Streams};
 
 use crate::context::Transport;
 use crate::router::message::{Reply, reply};
-use crate::router::raft_client::{RaftClient, is_append};
-use crate::types::ShardConfig;
+use crate::router::raft_client::RaftClient;
+use crate::types::{Outgoing, ShardConfig};
 
 /// Batches and calls in an owner's mailbox. Further batches are dropped.
 const MAILBOX_CAPACITY: usize = 4096;
@@ -118,10 +117,10 @@ pub struct Relay {
     batches: Rc<RefCell<BTreeMap<usize, Batch>>>,
 }
 
-type Batch = Vec<(StoreId, RaftMessage)>;
+type Batch = Vec<(StoreId, Outgoing)>;
 
 fn bytes_of(batch: &Batch) -> usize {
-    batch.iter().map(|(_, message)| message.message.len()).sum()
+    batch.iter().map(|(_, message)| message.payload_bytes()).sum()
 }
 
 impl Relay {
@@ -158,7 +157,7 @@ impl Relay {
                 own.queued_bytes.store(gauges.clone());
             }
         }
-        batch.into_iter().for_each(|(store, message)| self.client.send_raft(store, message));
+        batch.into_iter().for_each(|(store, message)| self.client.send(store, message));
         own.relayed_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
@@ -184,16 +183,16 @@ async fn run(client: RaftClient, Call { store, path, deadline, metadata, request
 }
 
 impl Transport for Relay {
-    fn send_raft(&self, to: StoreId, message: RaftMessage) {
+    fn send(&self, to: StoreId, message: Outgoing) {
         let owner = self.node.running_owner_of(self.core, to);
         if owner == self.core {
-            return self.client.send_raft(to, message);
+            return self.client.send(to, message);
         }
         let relayed_bytes = &self.node.owners[owner].relayed_bytes;
-        if relayed_bytes.load(Ordering::Relaxed) > self.node.relayed_bytes_max && is_append(&message) {
+        if relayed_bytes.load(Ordering::Relaxed) > self.node.relayed_bytes_max && message.append_position().is_some() {
             return self.client.report_dropped([&message]);
         }
-        relayed_bytes.fetch_add(message.message.len(), Ordering::Relaxed);
+        relayed_bytes.fetch_add(message.payload_bytes(), Ordering::Relaxed);
         let is_first = self.batches.borrow().is_empty();
         self.batches.borrow_mut().entry(owner).or_default().push((to, message));
         if is_first {

@@ -75,7 +75,7 @@ impl ReadCache {
 
     /// Caches a row. A nearly full cache admits only a sample, which keeps one-off reads cheap and still admits hot
     /// keys soon.
-    pub(crate) fn admit(&self, ctx: &ShardContext, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
+    pub(crate) fn admit(&self, ctx: &ShardContext, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row<&[u8]>) {
         add(&ctx.metrics.row_misses_total, 1);
         let mut rows = self.rows.borrow_mut();
         let is_admitted = rows.has_space() || ctx.metrics.row_misses_total.get().is_multiple_of(ADMIT_ONE_IN);

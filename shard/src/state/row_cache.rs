@@ -71,12 +71,16 @@ impl RowCache {
         Some(Row { value: &entry.pair[key.len()..], time: entry.time })
     }
 
-    pub(crate) fn insert(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row) {
-        if row.value.len() > VALUE_BYTES_MAX || !self.accepts(sequence) {
+    pub(crate) fn insert(&mut self, sequence: u64, kind: KeyKind, key: &[u8], row: &Row<impl AsRef<[u8]>>) {
+        let value = row.value.as_ref();
+        if value.len() > VALUE_BYTES_MAX || !self.accepts(sequence) {
             return;
         }
         // Copy the value, because it may pin a block of the engine's block cache.
-        let pair: Rc<[u8]> = [key, &row.value].concat().into();
+        let mut pair: Rc<[u8]> = std::iter::repeat_n(0, key.len() + value.len()).collect();
+        let (key_part, value_part) = Rc::get_mut(&mut pair).expect("a new value").split_at_mut(key.len());
+        key_part.copy_from_slice(key);
+        value_part.copy_from_slice(value);
         self.cache.insert(kind, key, Entry { generation: self.generation, time: row.time, pair });
     }
 

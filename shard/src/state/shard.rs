@@ -3,6 +3,7 @@
 //! Proposals go through the inbox to the Raft loop. Reads bypass the loop: they check the peer's state and take an
 //! engine snapshot.
 
+use std::cell::Ref;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -183,26 +184,23 @@ impl Shard {
 
     /// Returns the cached row of `key` if it is valid for the snapshot of `read`.
     pub fn find_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8]) -> Option<Row> {
-        self.with_row(read, kind, key, |row| Row { value: Bytes::copy_from_slice(row.value), time: row.time })
+        self.borrow_row(read, kind, key).map(|row| Row { value: Bytes::copy_from_slice(&row.value), time: row.time })
     }
 
-    /// Like [`find_row`](Self::find_row), but passes the row to `take` without copying it.
-    pub fn with_row<T>(
-        &self,
-        read: &RegionRead,
-        kind: KeyKind,
-        key: &[u8],
-        take: impl FnOnce(Row<&[u8]>) -> T,
-    ) -> Option<T> {
-        let sequence = Some(read.snapshot.sequence()).filter(|_| read.shard == self.ctx.id)?;
-        let taken = take(self.read_cache.rows().get(sequence, kind, key)?);
+    /// Like [`find_row`](Self::find_row), without a copy. Drop the row before an await, and before caching another.
+    pub fn borrow_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8]) -> Option<Row<Ref<'_, [u8]>>> {
+        let (sequence, mut time) = (Some(read.snapshot.sequence()).filter(|_| read.shard == self.ctx.id)?, 0);
+        let value = Ref::filter_map(self.read_cache.rows(), |rows| {
+            rows.get(sequence, kind, key).inspect(|row| time = row.time).map(|row| row.value)
+        });
+        let value = value.ok()?;
         add(&self.ctx.metrics.row_hits_total, 1);
-        Some(taken)
+        Some(Row { value, time })
     }
 
     /// Caches a row that `read` found in the engine.
-    pub fn cache_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row) {
-        self.read_cache.admit(&self.ctx, read, kind, key, row);
+    pub fn cache_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row<impl AsRef<[u8]>>) {
+        self.read_cache.admit(&self.ctx, read, kind, key, &Row { value: row.value.as_ref(), time: row.time });
     }
 
     /// Remembers the timestamp of the newest write record that `read` found for an encoded key with a value.

@@ -10,6 +10,7 @@ pub(crate) mod key_ranges;
 pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod operator;
+pub(crate) mod outgoing;
 pub(crate) mod range_deletes;
 pub(crate) mod range_index;
 pub(crate) mod ready;
@@ -27,12 +28,13 @@ pub(crate) use key_ranges::KeyRanges;
 pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfig, PeerLoad};
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
+pub(crate) use outgoing::{Outgoing, encode_frame, is_append};
 pub(crate) use range_index::RangeIndex;
-pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch, Unlogged};
+pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch, Unlogged, Unwritten};
 pub(crate) use records::{
     AHEAD_OF_LOG_KEY, ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord,
     SHARD_STATE_KEY, ShardState, SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record,
-    log_entry, peer_extra_key, put_event, region_of,
+    peer_extra_key, put_event, region_of,
 };
 pub(crate) use report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
 pub(crate) use tombstone::{Tombstone, Tombstones, merge_tombstones, merged_away};

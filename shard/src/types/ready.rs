@@ -1,13 +1,17 @@
 //! The work of one turn of the Raft loop, gathered from all peers of the shard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use base::{PeerId, RegionId, StoreId};
 use futures_channel::oneshot;
-use proto::{metapb, raft_serverpb};
+use proto::metapb;
 use raftlog::Record;
 use raftstore::Committed;
 use raftstore::command::Command;
+use raftstore::eraftpb::Entry;
+
+use super::outgoing::Outgoing;
+use super::records::LoggedEntry;
 
 /// Committed entries, by region, in the order in which they are to be applied.
 pub(crate) type CommittedEntries = Vec<(RegionId, Vec<Committed>)>;
@@ -15,10 +19,10 @@ pub(crate) type CommittedEntries = Vec<(RegionId, Vec<Committed>)>;
 /// The work that stepping the peers has produced, and that the Raft loop has yet to carry out.
 #[derive(Default)]
 pub(crate) struct ReadyBatch {
-    /// Peers whose Raft node may have effects.
-    dirty: BTreeSet<RegionId>,
+    /// Peers whose Raft node may have effects, with repeats.
+    dirty: Vec<RegionId>,
     /// Records for the next log write.
-    records: Vec<Record>,
+    records: Vec<Unwritten>,
     /// The ready numbers to acknowledge to Raft after that write.
     persisted: Vec<(RegionId, u64)>,
     after_log: AfterLog,
@@ -33,10 +37,21 @@ pub(crate) struct ReadyBatch {
     last_request_id: u64,
 }
 
+/// A record for the next log write.
+pub(crate) enum Unwritten {
+    /// Consecutive entries, at least one. The log encodes them straight into its block.
+    Entries {
+        region: RegionId,
+        peer: PeerId,
+        entries: Vec<LoggedEntry>,
+    },
+    Other(Record),
+}
+
 /// The messages and reports that may leave the node only after the next log write.
 #[derive(Default)]
 pub(crate) struct AfterLog {
-    pub(crate) messages: Vec<(StoreId, raft_serverpb::RaftMessage)>,
+    pub(crate) messages: Vec<(StoreId, Outgoing)>,
     /// Replies for the votes of uninitialized peers.
     pub(crate) votes: Vec<oneshot::Sender<bool>>,
     /// Regions with an applied conf change, each with its removed peers.
@@ -46,9 +61,9 @@ pub(crate) struct AfterLog {
 /// Records that have arisen during a log write, and what waits for them.
 #[derive(Default)]
 pub(crate) struct Unlogged {
-    records: Vec<Record>,
+    records: Vec<Unwritten>,
     persisted: Vec<(RegionId, u64)>,
-    messages: Vec<(StoreId, raft_serverpb::RaftMessage)>,
+    messages: Vec<(StoreId, Outgoing)>,
 }
 
 impl ReadyBatch {
@@ -63,27 +78,39 @@ impl ReadyBatch {
     }
 
     pub(crate) fn mark_dirty(&mut self, region: RegionId) {
-        self.dirty.insert(region);
+        self.dirty.push(region);
     }
 
-    pub(crate) fn take_dirty(&mut self) -> BTreeSet<RegionId> {
-        std::mem::take(&mut self.dirty)
+    /// Takes the dirty peers, in the order of their regions.
+    pub(crate) fn take_dirty(&mut self) -> Vec<RegionId> {
+        self.dirty.sort_unstable();
+        self.dirty.dedup();
+        self.dirty.drain(..).collect()
     }
 
     pub(crate) fn add_record(&mut self, record: Record) {
-        self.records.push(record);
+        self.records.push(Unwritten::Other(record));
+    }
+
+    pub(crate) fn add_entries(&mut self, region: RegionId, peer: PeerId, entries: Vec<Entry>) {
+        self.records.push(Unwritten::Entries { region, peer, entries: entries.into_iter().map(LoggedEntry).collect() });
+    }
+
+    /// Puts drained records back, before those that were added since.
+    pub(crate) fn restore_records(&mut self, records: Vec<Unwritten>) {
+        self.records.splice(..0, records);
     }
 
     /// Returns the size of the entries among the records.
     pub(crate) fn entry_bytes(&self) -> usize {
-        let bytes = |record: &Record| match record {
-            Record::Entries { entries, .. } => entries.iter().map(|entry| entry.data.len()).sum(),
-            _ => 0,
+        let bytes = |record: &Unwritten| match record {
+            Unwritten::Entries { entries, .. } => entries.iter().map(raftlog::EntryData::encoded_len).sum(),
+            Unwritten::Other(_) => 0,
         };
         self.records.iter().map(bytes).sum()
     }
 
-    pub(crate) fn drain_records(&mut self) -> impl Iterator<Item = Record> {
+    pub(crate) fn drain_records(&mut self) -> impl Iterator<Item = Unwritten> {
         self.records.drain(..)
     }
 
@@ -112,7 +139,7 @@ impl ReadyBatch {
 
     /// Returns `unlogged` to the batch, for the next log write.
     pub(crate) fn restore(&mut self, Unlogged { records, persisted, messages }: Unlogged) {
-        self.records.splice(..0, records);
+        self.restore_records(records);
         self.persisted.splice(..0, persisted);
         self.after_log.messages.splice(..0, messages);
     }

@@ -221,8 +221,21 @@ pub(crate) fn decode_entries(logged: Vec<LogEntry>) -> impl Iterator<Item = Entr
     logged.into_iter().map(|entry| Entry::decode(entry.data).expect("a record with a valid checksum holds an entry"))
 }
 
-pub(crate) fn log_entry(entry: &Entry) -> LogEntry {
-    LogEntry { term: entry.term, data: prost::Message::encode_to_vec(entry).into() }
+/// An entry that the log encodes into its block. [`decode_entries`] reads it back.
+pub(crate) struct LoggedEntry(pub(crate) Entry);
+
+impl raftlog::EntryData for LoggedEntry {
+    fn term(&self) -> u64 {
+        self.0.term
+    }
+
+    fn encoded_len(&self) -> usize {
+        prost::Message::encoded_len(&self.0)
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        prost::Message::encode_raw(&self.0, out);
+    }
 }
 
 /// Maximum bytes of unapplied entries that a peer carries through a migration or keeps after a snapshot. A peer with

@@ -8,55 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use base::Instant;
-use proto::raft_serverpb::RaftMessage;
-use proto::shallow::wire::{Fields, Value};
-use raftstore::eraftpb::MessageType;
+use base::{Instant, PeerId, RegionId};
 
-/// Maximum messages per batch.
-const BATCH_MESSAGES: usize = 1024;
+use crate::types::Outgoing;
+
+/// Maximum messages per frame.
+const FRAME_MESSAGES_MAX: usize = 1024;
 /// Appends of at least this size are deduplicated while in flight.
 const TRACKED_BYTES_MIN: usize = 4 << 10;
 /// Maximum time that an append counts as in flight after it was written. The receiver may have dropped it.
 const IN_FLIGHT_MAX: Duration = Duration::from_secs(2);
 
-/// Field numbers of `eraftpb.Message`.
-const TYPE: u32 = 1;
-const TERM: u32 = 4;
-const INDEX: u32 = 6;
-
-/// Reads an integer field of the encoded Raft message, whose fields are in ascending order. Returns 0 if it is absent.
-fn field(message: &RaftMessage, number: u32) -> u64 {
-    match Fields::new(&message.message).map_while(Result::ok).find(|(found, _)| *found >= number) {
-        Some((found, Value::Varint(value))) if found == number => value,
-        _ => 0,
-    }
-}
-
-/// Returns whether a message is an append. Empty appends count: they would be rejected if they overtook earlier ones.
-pub(crate) fn is_append(message: &RaftMessage) -> bool {
-    field(message, TYPE) == MessageType::MsgAppend as u64
-}
-
-/// Returns the bytes of the region bounds in a message.
-pub(super) fn bounds_bytes(message: &RaftMessage) -> usize {
-    let of_target = message.merge_target.as_ref().map_or(0, |target| target.start_key.len() + target.end_key.len());
-    message.start_key.len() + message.end_key.len() + of_target
-}
-
 /// Estimates a message's size in memory.
-fn size(message: &RaftMessage) -> usize {
-    message.message.len() + bounds_bytes(message) + 128
-}
-
-/// Returns the region and peer ids of a message's recipient.
-pub(super) fn recipient(message: &RaftMessage) -> (u64, u64) {
-    (message.region_id, message.to_peer.map_or(0, |peer| peer.id))
-}
-
-/// Returns an append's term and the index that precedes its entries.
-fn position(message: &RaftMessage) -> (u64, u64) {
-    (field(message, TERM), field(message, INDEX))
+fn size(message: &Outgoing) -> usize {
+    message.frame_bytes() + size_of::<Outgoing>()
 }
 
 /// The last append for a peer, if it was large.
@@ -71,12 +36,12 @@ struct InFlight {
 
 #[derive(Default)]
 pub(super) struct Queue {
-    messages: VecDeque<RaftMessage>,
+    messages: VecDeque<Outgoing>,
     /// Only the owning core changes it.
     bytes: Arc<AtomicUsize>,
     /// The number of messages dequeued so far.
     taken: u64,
-    in_flight: BTreeMap<(u64, u64), InFlight>,
+    in_flight: BTreeMap<(RegionId, PeerId), InFlight>,
 }
 
 impl Queue {
@@ -93,10 +58,10 @@ impl Queue {
     }
 
     /// Adds a message, unless it repeats a large append that is in flight.
-    pub(super) fn push(&mut self, message: RaftMessage, now: Instant) {
-        let is_large = message.message.len() + bounds_bytes(&message) >= TRACKED_BYTES_MIN;
-        if (is_large || !self.in_flight.is_empty()) && is_append(&message) {
-            let (to, position) = (recipient(&message), position(&message));
+    pub(super) fn push(&mut self, message: Outgoing, now: Instant) {
+        let is_large = message.payload_bytes() + message.bounds_bytes() >= TRACKED_BYTES_MIN;
+        if let Some(position) = message.append_position().filter(|_| is_large || !self.in_flight.is_empty()) {
+            let to = message.recipient();
             let repeats = |first: &InFlight| first.position == position && first.until.is_none_or(|until| now < until);
             if self.in_flight.get(&to).is_some_and(repeats) {
                 return;
@@ -112,20 +77,19 @@ impl Queue {
         self.messages.push_back(message);
     }
 
-    /// Takes the oldest messages, until they reach `bytes_max`.
-    pub(super) fn take(&mut self, bytes_max: usize) -> Vec<RaftMessage> {
-        let mut batch = Vec::new();
+    /// Takes the oldest messages, until their frame reaches `bytes_max`.
+    pub(super) fn take(&mut self, bytes_max: usize) -> Vec<Outgoing> {
         let mut bytes = 0;
-        while bytes < bytes_max
-            && batch.len() < BATCH_MESSAGES
-            && let Some(message) = self.messages.pop_front()
-        {
-            bytes += size(&message);
-            batch.push(message);
-        }
-        self.bytes.store(self.bytes() - bytes, Ordering::Relaxed);
-        self.taken += batch.len() as u64;
-        batch
+        let fits = |message: &&Outgoing| {
+            let has_space = bytes < bytes_max;
+            bytes += message.frame_bytes();
+            has_space
+        };
+        let count = self.messages.iter().take(FRAME_MESSAGES_MAX).take_while(fits).count();
+        let messages: Vec<Outgoing> = self.messages.drain(..count).collect();
+        self.bytes.store(self.bytes() - messages.iter().map(size).sum::<usize>(), Ordering::Relaxed);
+        self.taken += count as u64;
+        messages
     }
 
     /// Marks all dequeued messages as written. Socket buffers hide when they arrive, so a large append counts as in
@@ -140,7 +104,7 @@ impl Queue {
     }
 
     /// Resets the queue after the connection broke, and returns the queued messages.
-    pub(super) fn clear(&mut self) -> VecDeque<RaftMessage> {
+    pub(super) fn clear(&mut self) -> VecDeque<Outgoing> {
         self.bytes.store(0, Ordering::Relaxed);
         self.in_flight.clear();
         std::mem::take(&mut self.messages)

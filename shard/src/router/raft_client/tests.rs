@@ -9,7 +9,7 @@ use executor::net::{TcpListener, TcpStream};
 use executor::sim::{Sim, SimConfig};
 use prost::Message as _;
 use proto::metapb;
-use proto::raft_serverpb::{Done, SnapshotChunk};
+use proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use proto::rpc::{Channel as _, Inbound, Outbound, RawInbound, RawOutbound, Service, Shape};
 use raftstore::eraftpb::{Entry, Message, MessageType};
 
@@ -32,6 +32,7 @@ struct Receiver {
     /// The connections that are never read again, numbered in the order of opening.
     hung: RefCell<BTreeSet<usize>>,
     received: RefCell<Vec<MessageType>>,
+    frames: Cell<usize>,
 }
 
 impl Receiver {
@@ -74,6 +75,7 @@ impl Service for Handler {
         let (receiver, mut batches) = (self.0.clone(), Inbound::<tikvpb::BatchRaftMessage>::new(inbound));
         Box::pin(async move {
             while let Some(batch) = batches.next().await? {
+                receiver.frames.update(|frames| frames + 1);
                 let kind = |sent: RaftMessage| Message::decode(sent.message).expect("a message").msg_type();
                 receiver.received.borrow_mut().extend(batch.msgs.into_iter().map(kind));
             }
@@ -241,6 +243,20 @@ fn votes_with_long_bounds_delay_no_other_message() {
             assert_eq!(others.map(|kind| sender.receiver.count(kind)), [1; 3]);
             executor::sleep(100 * TICK).await;
             assert_eq!(sender.receiver.count(MsgRequestPreVote), delivered, "the queue is bounded in bytes");
+        });
+    }
+}
+
+#[test]
+fn a_round_of_a_thousand_regions_is_one_frame_in_each_direction() {
+    for kind in [MessageType::MsgAppend, MessageType::MsgAppendResponse] {
+        simulate(ShardConfig::default(), 0, async move |sender| {
+            for region_id in 1..=1000 {
+                let bytes = if kind == MessageType::MsgAppend { 500 } else { 0 };
+                sender.client.send_raft(STORE, RaftMessage { region_id, ..message(kind, 5, bytes) });
+            }
+            executor::sleep(TICK).await;
+            assert_eq!((sender.receiver.count(kind), sender.receiver.frames.get()), (1000, 1));
         });
     }
 }

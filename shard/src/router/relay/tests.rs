@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message as _;
+use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::{Message, MessageType};
 
 use super::*;

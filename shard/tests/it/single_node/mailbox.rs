@@ -47,7 +47,7 @@ async fn exchange(mut prng: Prng) -> Vec<u64> {
         match prng.below(3) {
             0 => {
                 host.update_routes(&[(RegionId(number), Some(ShardId(1)))]);
-                host.deliver([RaftMessage { region_id: number, ..Default::default() }]);
+                host.deliver([Box::new(RaftMessage { region_id: number, ..Default::default() })]);
             }
             1 => host.reply(OTHER, number, RemoteResponse::NeedsReroute(RegionId(1))),
             _ => host.control(OTHER, ShardMessage::SafePoint(number.into())),
@@ -104,7 +104,7 @@ fn raft_messages_are_queued_up_to_a_limit_and_then_dropped() {
         let host: Rc<CoreHost> =
             CoreHost::new(CoreId(0), crate::single_node::node_shared(StoreId(1), vec![own, sender]));
         host.update_routes(&[(RegionId(1), Some(ShardId(1)))]);
-        (0..5 * BURST).for_each(|_| host.deliver([RaftMessage { region_id: 1, ..Default::default() }]));
+        (0..5 * BURST).for_each(|_| host.deliver([Box::new(RaftMessage { region_id: 1, ..Default::default() })]));
         host.control(OTHER, ShardMessage::SafePoint(2.into()));
         let mut arrived = 0;
         while numbers(receiver.recv().await.expect("the host has a sender")) == [1] {

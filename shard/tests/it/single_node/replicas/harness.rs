@@ -125,7 +125,8 @@ struct Network {
 }
 
 impl Transport for Network {
-    fn send_raft(&self, to: StoreId, message: RaftMessage) {
+    fn send(&self, to: StoreId, message: shard::Outgoing) {
+        let message = message.decoded();
         self.sent.borrow_mut().push(message.clone());
         let Some(shard) = self.shards.borrow().get(&to).and_then(Weak::upgrade) else { return };
         if !self.drops.get().is_some_and(|drops| drops(&message)) {
