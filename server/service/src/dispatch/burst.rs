@@ -6,6 +6,8 @@ use std::time::Duration;
 use base::Instant;
 use executor::Class;
 
+use crate::types::arena::Arena;
+
 /// Later requests start in tasks of their own, between which the core can do other work.
 const RUN_TIME_MAX: Duration = Duration::from_millis(1);
 /// Bytes of values that the groups of gets may copy.
@@ -15,11 +17,13 @@ const VALUE_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Burst {
     started: Instant,
     value_bytes: Cell<usize>,
+    /// Holds the responses to the gets.
+    pub(super) arena: Arena,
 }
 
 impl Burst {
-    pub(super) fn new(started: Instant) -> Burst {
-        Burst { started, value_bytes: Cell::new(0) }
+    pub(super) fn new(started: Instant, gets: usize) -> Burst {
+        Burst { started, value_bytes: Cell::new(0), arena: Arena::new(gets) }
     }
 
     /// Counts a value, and returns whether it may be copied.
@@ -56,7 +60,7 @@ mod tests {
     #[test]
     fn a_request_after_the_time_limit_starts_in_its_own_task() {
         executor::run_one(executor::IoChoice::Epoll, async || {
-            let (burst, started) = (Burst::new(executor::now()), Rc::new(executor::Notify::new()));
+            let (burst, started) = (Burst::new(executor::now(), 0), Rc::new(executor::Notify::new()));
             executor::sleep(RUN_TIME_MAX).await;
             burst.start(&started, |started, _| started.notify());
             assert_eq!(Rc::strong_count(&started), 2, "a task holds the request");

@@ -16,7 +16,7 @@ use crate::types::{command, errors};
 /// Returns the response, or the status for a command whose response has no place for an error.
 pub(super) fn response(tag: u32, refusal: Refusal) -> Result<Bytes, Status> {
     fn error<R: ErrorResponse>(message: String) -> Bytes {
-        R::read(message).into_encoded().into()
+        R::read(message).encode_with(&[]).into()
     }
     let encode: fn(String) -> Bytes = match tag {
         tag::RAW_GET => error::<kv::RawGetResponse>,

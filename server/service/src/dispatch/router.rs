@@ -37,20 +37,37 @@ const REROUTE_LIMIT: Duration = Duration::from_secs(1);
 const SCANNED_ON_CORE_MAX: usize = 1 << 20;
 
 impl TikvService {
-    /// Serves a request on this core.
-    pub(crate) fn execute(
-        self: &Rc<Self>,
-        tag: u32,
-        body: Bytes,
-        arrived: Instant,
-        deadline: Option<Instant>,
-        cancellation: Option<Cancellation>,
-    ) -> LocalFuture<RemoteResponse> {
-        let tracker = Tracker { arrived, started: arrived, ..Default::default() };
-        let mut request = Request::new(self.clone(), deadline, tracker);
-        request.cancellation = cancellation;
-        let work = super::commands::execute(request, tag, body);
+    /// Serves a request on this core. The caller may drop the future at any time.
+    fn execute(self: &Rc<Self>, tag: u32, body: Bytes, times: RequestTimes) -> LocalFuture<RemoteResponse> {
+        let work = super::commands::execute(self.request(times), tag, body);
         if command::must_finish(tag) { Box::pin(executor::spawn_local(Class::Foreground, work)) } else { work }
+    }
+
+    /// Serves a request on this core to its end, and calls `respond`. It gets a task only if it has to wait.
+    pub(super) fn start(
+        self: &Rc<Self>,
+        (tag, body, header): (u32, Bytes, &Header),
+        times: RequestTimes,
+        cancellation: Option<Cancellation>,
+        respond: impl FnOnce(RemoteResponse) + 'static,
+    ) {
+        let mut request = self.request(times);
+        (request.cancellation, request.is_detached) = (cancellation, true);
+        let mut work = super::commands::execute(request, tag, body);
+        if let Some(response) = (&mut work).now_or_never() {
+            return respond(response);
+        }
+        let in_flight = self.admission.track(tag, header, 1);
+        executor::spawn_local(Class::Foreground, async move {
+            let response = work.await;
+            drop(in_flight);
+            respond(response);
+        });
+    }
+
+    #[inline]
+    fn request(self: &Rc<Self>, RequestTimes { arrived, deadline, .. }: RequestTimes) -> Request {
+        Request::new(self.clone(), deadline, Tracker { arrived, started: arrived, ..Default::default() })
     }
 
     /// Returns the response to a request that admission control rejects.
@@ -77,11 +94,11 @@ impl TikvService {
             && !is_expired(&times, now)
             && let Some(get) = batch::RequestGroup::of_one(&body)
             && let Some(Some(response)) =
-                self.get_group(tag, &get, |body| (body, times.arrived), &Burst::new(now)).pop()
+                self.get_group(tag, &get, |body| (body, times.arrived), &Burst::new(now, 1)).pop()
         {
             return RemoteResponse::Bytes(response);
         }
-        let mut work = self.execute(tag, body, times.arrived, times.deadline, None);
+        let mut work = self.execute(tag, body, times);
         if let Some(response) = (&mut work).now_or_never() {
             return response;
         }
@@ -219,9 +236,9 @@ pub fn serve_remote(service: &Rc<TikvService>, from: CoreId, requests: Vec<Remot
     }
     let (groups, puts) = batch::group_by_context(puts, |(put, _)| Some(&put.body));
     groups.into_iter().for_each(|puts| serve_puts(service, from, puts));
+    let burst = Burst::new(now, gets.len() + txn_gets.len());
     let (groups, gets) = batch::group_gets(gets, |(get, _)| Some(&get.body));
     let (txn_groups, txn_gets) = batch::group_gets(txn_gets, |(get, _)| Some(&get.body));
-    let burst = Burst::new(now);
     groups.into_iter().chain(txn_groups).for_each(|gets| serve_gets(service, from, gets, &burst));
     for request in puts.into_iter().chain(gets).chain(txn_gets) {
         burst.start(service, move |service, _| serve_single(service, from, request));
@@ -277,14 +294,6 @@ fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup
 
 fn serve_single(service: &Rc<TikvService>, from: CoreId, (request, header): Remote) {
     let RemoteRequest { token, tag, times, body, cancellation } = request;
-    let mut work = service.execute(tag, body, times.arrived, times.deadline, cancellation);
-    if let Some(response) = (&mut work).now_or_never() {
-        return service.host.reply(from, token, response);
-    }
-    let (service, in_flight) = (service.clone(), service.admission.track(tag, &header, 1));
-    executor::spawn_local(Class::Foreground, async move {
-        let response = work.await;
-        drop(in_flight);
-        service.host.reply(from, token, response);
-    });
+    let host = service.host.clone();
+    service.start((tag, body, &header), times, cancellation, move |response| host.reply(from, token, response));
 }

@@ -1,7 +1,8 @@
-//! A request on the core of its region: decoding, admission, snapshots, and encoding of the response.
+//! A request on the core of its region: its deadline, snapshots and memory. `serve` decodes it and encodes its response.
 //!
 //! A [`Request`] carries the deadline and the cost of one command, and each command is a method of it. A client may
-//! cancel the command at any await, so work that must follow a write runs in a task of its own.
+//! cancel the command at any await, so work that must follow a write runs in a task of its own, unless the request
+//! [is detached](Request::is_detached).
 
 pub(crate) mod cost;
 pub(crate) mod latch_wait;
@@ -11,40 +12,27 @@ pub(crate) mod point_read;
 pub(crate) mod priority;
 pub(crate) mod sampling;
 pub(crate) mod scan;
+mod serve;
 pub(crate) mod slow;
 
 use std::cell::Cell;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
-use bytes::Bytes;
-use executor::Class;
 use mvcc::txn::TimeStamp;
 use proto::kvrpcpb::{CommandPri, Context};
-use proto::rpc::LocalFuture;
 
 use crate::TikvService;
 use crate::shared::BackgroundLimit;
 use crate::state::metrics::count;
-use crate::state::tikv_metrics::Failure;
-use crate::types::errors::region_error;
 use crate::types::header::effective_priority;
 use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
-use crate::types::response::{CommandError, ErrorResponse, LargeResponse, Outcome, response_too_large};
+use crate::types::response::{CommandError, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
-use crate::types::undetermined;
 use engine::{RegionView, Tier};
-use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, Row, Shard, check_store};
-
-/// How long a request waits for its region to finish merging. Most merges take milliseconds. A rejected client would
-/// back off for longer or give up, as client-rust does after ten errors.
-const MERGE_WAIT: Duration = Duration::from_millis(800);
-
-/// How long a request that has hit a corrupt SST waits for another leader, so that its error can name that leader.
-const REPAIR_WAIT: Duration = Duration::from_millis(800);
+use shard::{ApiMode, RegionError, RegionRead, Row, Shard, check_store};
 
 /// How often a long read that waits for another thread checks whether it should still run.
 pub(crate) const CANCELLATION_POLL: Duration = Duration::from_millis(20);
@@ -56,9 +44,6 @@ const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
 /// A larger request is decoded in the blocking pool. It may have tens of thousands of fields, and so may its response.
 pub(crate) const DECODED_ON_CORE_MAX: usize = 128 << 10;
 
-/// A larger response is encoded in the blocking pool.
-const ENCODED_ON_CORE_MAX: u64 = 2 << 20;
-
 /// The state of one request on the core of its region.
 pub(crate) struct Request {
     pub(crate) service: Rc<TikvService>,
@@ -67,6 +52,8 @@ pub(crate) struct Request {
     effective_deadline: Cell<Option<Instant>>,
     /// Stops a long read whose future is not dropped with its client's call.
     pub(crate) cancellation: Option<base::Cancellation>,
+    /// Whether the request runs to its end even if its client leaves.
+    pub(crate) is_detached: bool,
     /// Known once the request has looked up its region.
     priority: Cell<CommandPri>,
     /// Set for the scans of TiDB's background tasks.
@@ -93,6 +80,7 @@ impl Request {
             effective_deadline: Cell::new(deadline),
             priority: Cell::default(),
             cancellation: None,
+            is_detached: false,
             background: None,
             tracker,
             body_bytes: 0,
@@ -100,146 +88,6 @@ impl Request {
             oversize,
             region,
             awaited_lock,
-        }
-    }
-
-    /// Returns the future that serves the request. Each command has its own future type, so reads allocate half as much
-    /// as transactional writes.
-    pub(crate) fn serve<M, R>(
-        mut self,
-        tag: u32,
-        body: Bytes,
-        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R> + 'static,
-    ) -> LocalFuture<RemoteResponse>
-    where
-        M: prost::Message + Default + 'static,
-        R: ErrorResponse,
-    {
-        // Allocate first. Otherwise the whole future is built on the stack and then copied.
-        let future = Box::write(Box::new_uninit(), async move { self.handle(tag, body, handler).await });
-        Box::into_pin(future)
-    }
-
-    async fn handle<M, R>(
-        &mut self,
-        tag: u32,
-        body: Bytes,
-        handler: impl AsyncFnOnce(&mut Request, M) -> Outcome<R>,
-    ) -> RemoteResponse
-    where
-        M: prost::Message + Default + 'static,
-        R: ErrorResponse,
-    {
-        let bytes = body.len();
-        self.body_bytes = bytes;
-        let is_large = bytes > DECODED_ON_CORE_MAX;
-        let service = self.service.clone();
-        // The quota comes first, because a decoded request can take several times the memory.
-        let permit = service.request_quota.acquire(bytes).await;
-        let outcome = match permit {
-            Ok(_permit) => {
-                let decode = move || M::decode(body);
-                let decoded = if is_large { Box::pin(self.in_pool(Class::Foreground, decode)).await } else { decode() };
-                let message = match decoded {
-                    Ok(message) => message,
-                    Err(error) => {
-                        service.metrics.count_failed_call(tag);
-                        return RemoteResponse::Malformed(error.to_string());
-                    }
-                };
-                self.tracker.started = executor::now();
-                let (outcome, suspended) = cost::with_suspended_time(pin!(handler(self, message))).await;
-                self.tracker.suspended = suspended;
-                outcome
-            }
-            Err(error) => {
-                self.tracker.started = executor::now();
-                Err(error.into())
-            }
-        };
-        let now = executor::now();
-        service.admission.record_replication(1, &self.tracker);
-        let failure = outcome.as_ref().err().map(Failure::of);
-        let response = match outcome {
-            Ok(mut response) => {
-                if let Some(details) = response.exec_details() {
-                    *details = Some(self.tracker.details(now));
-                }
-                response
-            }
-            Err(CommandError::Region(RegionError::NeedsReroute(region))) => {
-                return RemoteResponse::NeedsReroute(region);
-            }
-            Err(CommandError::Region(RegionError::Merging(region))) if now.since(self.tracker.arrived) < MERGE_WAIT => {
-                return RemoteResponse::NeedsReroute(region);
-            }
-            // The region migrated to another core after it was routed. Nothing was proposed.
-            Err(CommandError::Region(RegionError::RegionNotFound(region)))
-                if self.service.host.route(region) != self.service.host.core =>
-            {
-                return RemoteResponse::NeedsReroute(region);
-            }
-            Err(CommandError::Region(RegionError::Undetermined)) => {
-                count(&self.service.metrics.undetermined);
-                if undetermined::response(tag).is_err() {
-                    service.metrics.count_failed_call(tag);
-                }
-                self.observe(tag, 1, now);
-                return RemoteResponse::Undetermined;
-            }
-            Err(CommandError::Region(error)) => {
-                count(&self.service.metrics.region_errors);
-                R::region(region_error(error))
-            }
-            Err(CommandError::Relayed(error)) => {
-                count(&self.service.metrics.region_errors);
-                R::region(*error)
-            }
-            Err(CommandError::Request(error)) => R::request(error),
-            Err(CommandError::Read(error)) => R::read(error),
-            Err(CommandError::Corrupt(message)) => match self.start_repair() {
-                Some(RegionError::NotLeader { region, leader: None })
-                    if now.since(self.tracker.arrived) < REPAIR_WAIT =>
-                {
-                    return RemoteResponse::NeedsReroute(region);
-                }
-                Some(error) => {
-                    count(&self.service.metrics.region_errors);
-                    R::region(proto::errorpb::Error { message, ..region_error(error) })
-                }
-                None => R::read(message),
-            },
-            Err(CommandError::Key(error)) => R::key(*error),
-        };
-        if let Some(failure) = failure {
-            service.metrics.tikv().count_failure(tag, failure, &self.tracker);
-        }
-        self.observe(tag, 1, now);
-        // Most responses are known to be small without being measured.
-        let expected = self.reservation.bytes().max(self.tracker.bytes);
-        RemoteResponse::Bytes(if is_large || self.oversize.is_some() || expected > ENCODED_ON_CORE_MAX {
-            let class = if tag == proto::shallow::tag::COPROCESSOR { Class::Scan } else { Class::Foreground };
-            Box::pin(self.encode_large(class, Box::new(response))).await
-        } else {
-            service.response_quota.track(response.into_encoded())
-        })
-    }
-
-    /// Measures and encodes a response in the blocking pool.
-    async fn encode_large(&mut self, class: Class, response: Box<dyn LargeResponse>) -> Bytes {
-        let measure = move || (response.encoded_bytes() as u64, response);
-        let (bytes, response) = self.in_pool(Class::Foreground, measure).await;
-        let encoded = if bytes > DECODED_ON_CORE_MAX as u64 {
-            if self.oversize.is_none() {
-                self.service.response_quota.reserve(&mut self.reservation, bytes);
-            }
-            self.in_pool(class, move || response.encode_boxed()).await
-        } else {
-            response.encode_boxed()
-        };
-        match self.oversize.take() {
-            Some(permit) if bytes > RESPONSE_BYTES_MAX => permit.track(encoded),
-            _ => self.service.response_quota.track(encoded),
         }
     }
 

@@ -176,6 +176,8 @@ fn check_covers(read: &RegionRead, lower: &[u8], upper: &[u8]) -> Result<(), Reg
 }
 
 impl ErrorResponse for cop::Response {
+    const DETAILS_FIELD: Option<u8> = Some(11);
+
     fn region(error: proto::errorpb::Error) -> Self {
         Self { region_error: Some(error), ..Default::default() }
     }
@@ -191,9 +193,5 @@ impl ErrorResponse for cop::Response {
             kv::KeyError { conflict: Some(conflict), .. } => Self::request(format!("write conflict: {conflict:?}")),
             error => Self::request(super::response::text(error)),
         }
-    }
-
-    fn exec_details(&mut self) -> Option<&mut Option<kv::ExecDetailsV2>> {
-        Some(&mut self.exec_details_v2)
     }
 }

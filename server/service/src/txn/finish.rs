@@ -11,7 +11,8 @@ pub(super) trait Finish: Send + 'static {
     /// Returns locks that can stand in for those of the plan. With them, `finish` can run on another thread.
     fn memory_locks(&self) -> LocksByKey;
 
-    fn finish(self, max_ts: TimeStamp) -> Planned<Self::Response>;
+    /// The result is boxed, because a response is large and passes through several steps.
+    fn finish(self: Box<Self>, max_ts: TimeStamp) -> Box<Planned<Self::Response>>;
 }
 
 impl<A: Send + 'static> Finish for Planned<A> {
@@ -21,7 +22,7 @@ impl<A: Send + 'static> Finish for Planned<A> {
         self.plan.in_memory.iter().cloned().collect()
     }
 
-    fn finish(self, _: TimeStamp) -> Planned<A> {
+    fn finish(self: Box<Self>, _: TimeStamp) -> Box<Planned<A>> {
         self
     }
 }
@@ -33,7 +34,7 @@ impl Finish for Prewritten {
         Prewritten::memory_locks(self)
     }
 
-    fn finish(self, max_ts: TimeStamp) -> Planned<PrewriteResponse> {
-        Prewritten::finish(self, max_ts)
+    fn finish(self: Box<Self>, max_ts: TimeStamp) -> Box<Planned<PrewriteResponse>> {
+        Box::new(Prewritten::finish(*self, max_ts))
     }
 }

@@ -7,17 +7,20 @@ use std::rc::Rc;
 use base::{Instant, RegionId};
 use bytes::Bytes;
 use engine::{RegionView, Tier};
-use mvcc::txn::{self, Found, ReadOptions, Reader, TimeStamp, key};
+use mvcc::txn::{self, Found, Isolation, ReadOptions, Reader, TimeStamp, key};
 use prost::Message as _;
 use proto::kvrpcpb::{Context, GetResponse};
 use proto::shallow::tag;
 use proto::shallow::wire::Fields;
 use shard::read::lacks_lease;
-use shard::{InjectedBug, RegionRead, Shard};
+use shard::{InjectedBug, KeyKind, RegionRead, Shard};
 
 use super::gc_horizon;
+use super::read::cache_committed;
 use crate::TikvService;
 use crate::request::{Request, region_view};
+use crate::types::arena::Arena;
+use crate::types::details::Details;
 use crate::types::response::Encode as _;
 use crate::types::tracker::Tracker;
 
@@ -25,6 +28,9 @@ use crate::types::tracker::Tracker;
 const CONTEXT: u32 = 1;
 const KEY: u32 = 2;
 const VERSION: u32 = 3;
+/// Field numbers of `kvrpcpb.GetResponse`.
+const VALUE: u32 = 3;
+const DETAILS: u8 = 6;
 
 /// Write records that one get may visit.
 const STEPS_MAX: u64 = 32;
@@ -40,6 +46,8 @@ pub(crate) struct TxnGetGroup {
     shard: Rc<Shard>,
     read: RegionRead,
     view: RegionView,
+    /// The encoded key of the current get.
+    encoded: Vec<u8>,
     credit: u32,
     served: u64,
     /// When the last get ended.
@@ -57,7 +65,8 @@ impl TxnGetGroup {
         }
         let read = shard.read(&context, TimeStamp::MAX).ok()?;
         let (options, view) = (request.read_options(&context, 0), region_view(&read, Tier::Cache));
-        Some(TxnGetGroup { request, context, options, shard, read, view, credit: INITIAL_CREDIT, served: 0, now })
+        let (encoded, credit) = (Vec::new(), INITIAL_CREDIT);
+        Some(TxnGetGroup { request, context, options, shard, read, view, encoded, credit, served: 0, now })
     }
 
     /// Returns the encoded response. `may_copy` is asked with the size of the value.
@@ -65,6 +74,7 @@ impl TxnGetGroup {
         &mut self,
         body: &Bytes,
         arrived: Instant,
+        arena: &Arena,
         may_copy: impl FnOnce(usize) -> bool,
     ) -> Option<Bytes> {
         self.request.tracker = Tracker {
@@ -77,25 +87,23 @@ impl TxnGetGroup {
         if self.request.deadline_of(&self.context).is_some_and(|deadline| self.now >= deadline) {
             return None;
         }
-        let found = self.find(body);
-        self.now = executor::now();
-        let (value, Request { service, tracker, .. }) = (found?.value, &mut self.request);
-        let bytes = value.as_ref().map_or(0, Bytes::len);
-        if !may_copy(bytes) || !service.response_quota.has_space(bytes) {
-            self.credit = 0;
-            return None;
+        let key = self.check(body)?;
+        let shard = self.shard.clone();
+        let is_cacheable = self.options.isolation != Isolation::ReadCommittedCheckTs;
+        let cached = is_cacheable.then(|| shard.borrow_row(&self.read, KeyKind::Txn, &self.encoded)).flatten();
+        // A row's time is the timestamp from which its value is valid.
+        let response = match cached.filter(|row| row.time <= self.options.ts.0) {
+            Some(row) => self.respond(Some(&row.value), arena, may_copy),
+            None => self.find_in_engine(&key).and_then(|found| self.respond(found.value.as_deref(), arena, may_copy)),
+        };
+        if response.is_none() {
+            self.now = executor::now();
         }
-        (tracker.keys, tracker.bytes) = (value.is_some().into(), bytes as u64);
-        self.shard.record_read(RegionId(self.context.region_id), tracker.keys, tracker.bytes);
-        let (not_found, exec_details_v2) = (value.is_none(), Some(tracker.details(self.now)));
-        let response =
-            GetResponse { value: value.unwrap_or_default(), not_found, exec_details_v2, ..Default::default() };
-        self.request.observe(tag::GET, 1, self.now);
-        self.served += 1;
-        Some(self.request.service.response_quota.track(response.into_encoded()))
+        response
     }
 
-    fn find(&mut self, body: &Bytes) -> Option<Found> {
+    /// Checks a get against its region and the memory locks, and sets `encoded` and the timestamp. Returns its key.
+    fn check(&mut self, body: &Bytes) -> Option<Bytes> {
         let (key, ts) = parse(body)?;
         let (concurrency, config) = (&self.request.service.concurrency, &self.shard.ctx.config);
         self.request.check_txn(&self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
@@ -106,23 +114,43 @@ impl TxnGetGroup {
         if !config.is_injected(InjectedBug::GroupedGetSkipsMemoryLocks) {
             concurrency.check(&key, &self.options).ok()?;
         }
-        let encoded = key::encode(&key);
-        self.request.check_inside(&self.read, [&encoded]).ok()?;
-        let cached = self.request.cached_value_at(&self.read, &encoded, &self.options, 0);
-        let found = cached.or_else(|| self.find_in_engine(&key, &encoded))?;
-        gc_horizon::check_read(&self.read, ts, gc_horizon::ranges_of(&[encoded])).ok()?;
-        Some(found)
+        self.encoded.clear();
+        base::codec::encode_memcomparable(&key, &mut self.encoded);
+        self.request.check_inside(&self.read, [&self.encoded]).ok()?;
+        Some(key)
     }
 
-    fn find_in_engine(&mut self, key: &Bytes, encoded: &Bytes) -> Option<Found> {
+    fn find_in_engine(&mut self, key: &Bytes) -> Option<Found> {
         self.credit = self.credit.checked_sub(1)?;
         let reader = Reader::limited(&self.view, STEPS_MAX);
         let found = engine::rocks::attempt(|| txn::find(&reader, key, &self.options)).0.ok()?;
         self.credit += 2;
         self.request.tracker.entries_visited = reader.stats().entries_visited;
         shard::gc::record_scan(&self.shard, RegionId(self.context.region_id), reader.stats().entries_visited, 1);
-        self.request.cache_committed(&self.read, encoded, &found);
+        cache_committed(&self.shard, &self.read, &self.encoded, &found);
         Some(found)
+    }
+
+    /// Copies the value that was read into its response, unless GC may have removed it or memory is short.
+    fn respond(&mut self, value: Option<&[u8]>, arena: &Arena, may_copy: impl FnOnce(usize) -> bool) -> Option<Bytes> {
+        let range = std::iter::once_with(|| (self.encoded.clone(), key::after(&self.encoded)));
+        gc_horizon::check_read(&self.read, self.options.ts, range).ok()?;
+        let (bytes, Request { service, tracker, .. }) = (value.map_or(0, <[u8]>::len), &mut self.request);
+        if !may_copy(bytes) || !service.response_quota.has_space(bytes) {
+            self.credit = 0;
+            return None;
+        }
+        self.now = executor::now();
+        (tracker.keys, tracker.bytes) = (value.is_some().into(), bytes as u64);
+        self.shard.record_read(RegionId(self.context.region_id), tracker.keys, tracker.bytes);
+        let (details, quota) = (Details::new(DETAILS, tracker, self.now), &service.response_quota);
+        let response = match value {
+            Some(value) => arena.encode(VALUE, value, details.as_bytes(), quota),
+            None => GetResponse { not_found: true, ..Default::default() }.encode_with(details.as_bytes()).into(),
+        };
+        self.request.observe(tag::GET, 1, self.now);
+        self.served += 1;
+        Some(response)
     }
 }
 

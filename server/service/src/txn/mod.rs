@@ -106,8 +106,9 @@ impl Request {
     }
 
     /// Checks that the encoded keys lie within the region. A matching epoch normally implies this.
-    fn check_inside<'a>(&self, read: &RegionRead, encoded: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
+    fn check_inside(&self, read: &RegionRead, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Outcome<()> {
         for key in encoded {
+            let key = key.as_ref();
             if !base::keys::contains(&read.region.start_key, &read.region.end_key, key) {
                 let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
                 return Err(RegionError::KeyNotInRegion { key, region }.into());

@@ -64,7 +64,7 @@ impl Request {
             let request = message.clone();
             let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &request);
             let Queued { info, handle, status } = match self.schedule(job, work).await? {
-                RunResult::Done(response) => return Ok(response),
+                RunResult::Done(done) => return Ok(done.response),
                 RunResult::Waiting(queued) => queued,
             };
             let handle = turn.insert(handle);

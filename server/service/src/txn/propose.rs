@@ -17,14 +17,14 @@ use shard::locks::{keep_in_memory, remove_memory_locks, will_apply, with_pessimi
 use shard::{InjectedBug, LatchGuard, RegionError, Retry, WriteOptions};
 
 /// The changes of one command, and how to write them.
-pub(super) struct Proposal {
+pub(super) struct Proposal<'a> {
     /// The term of the snapshot that the command read.
     pub(super) term: Option<u64>,
     /// The last flashback in that snapshot.
     pub(super) last_flashback_ts: u64,
     /// Whether the changes must go into one Raft entry.
     pub(super) is_atomic: bool,
-    pub(super) context: Context,
+    pub(super) context: &'a Context,
     pub(super) changes: Vec<Modify>,
     /// The locks that the changes release. Their waiters are woken after the write.
     pub(super) released: PoolDrop<Vec<Released>>,
@@ -43,7 +43,7 @@ pub(super) struct Proposal {
 
 impl Request {
     /// Writes the changes and notifies the lock waiters of their keys.
-    pub(super) async fn propose(&mut self, proposal: Proposal) -> Outcome<()> {
+    pub(super) async fn propose(&mut self, proposal: Proposal<'_>) -> Outcome<()> {
         let Proposal {
             term,
             last_flashback_ts,
@@ -58,13 +58,13 @@ impl Request {
             latch_guard,
             pass,
         } = proposal;
-        let (shard, region, service) = (self.shard(&context)?, RegionId(context.region_id), self.service.clone());
+        let (shard, region, service) = (self.shard(context)?, RegionId(context.region_id), self.service.clone());
         let notify_waiters = move || {
             locks.iter().for_each(|(key, value)| service.waiters.on_locked(key, value));
             service.waiters.on_released(&released);
         };
         shard.check_no_flashback_since(region, last_flashback_ts)?;
-        if !met_stored_lock && keep_in_memory(&shard, term, &context, &changes)? {
+        if !met_stored_lock && keep_in_memory(&shard, term, context, &changes)? {
             notify_waiters();
             return Ok(());
         }
@@ -75,7 +75,7 @@ impl Request {
         // leader. client-go batches commands and remembers that one has failed, so it should try the next leader at
         // once.
         let awaits_result = may_commit_txn && self.deadline.is_some();
-        let retry = if awaits_result { self.unsafe_retry_policy(&context, shard.ctx.config.tick) } else { Retry::Safe };
+        let retry = if awaits_result { self.unsafe_retry_policy(context, shard.ctx.config.tick) } else { Retry::Safe };
         let options = WriteOptions {
             term,
             has_read: true,
@@ -85,7 +85,7 @@ impl Request {
             retry,
             ..Default::default()
         };
-        let writing = shard::start_write(&shard, &context, changes, options).await?;
+        let writing = shard::start_write(&shard, context, changes, options).await?;
         drop(pass);
         let replaced =
             if shard.ctx.config.is_injected(InjectedBug::ReplacedMemoryLockNotRemoved) { Vec::new() } else { replaced };
@@ -116,7 +116,7 @@ impl Request {
             }
         };
         let done = match done {
-            None if will_apply(&shard, &context) => {
+            None if will_apply(&shard, context) => {
                 // Later commands on these keys wait for the latches.
                 executor::spawn_local(Class::Foreground, completion);
                 return Ok(());

@@ -239,7 +239,7 @@ impl Request {
 
     /// Returns an encoded key's value from the row cache, if it fits in a response that already has `before` bytes. The
     /// caller must have checked the memory locks.
-    pub(super) fn cached_value_at(
+    fn cached_value_at(
         &self,
         read: &RegionRead,
         encoded: &Bytes,
@@ -256,12 +256,9 @@ impl Request {
         is_usable.then(|| txn::Found { value: Some(row.value), commit_ts: TimeStamp(row.time), ..Default::default() })
     }
 
-    pub(super) fn cache_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
-        if let txn::Found { value: Some(value), valid_from: Some(since), .. } = found
-            && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
-        {
-            shard.cache_newest_ts(read, encoded, found.newest_ts);
-            shard.cache_row(read, KeyKind::Txn, encoded, &Row { value: value.clone(), time: since.0 });
+    fn cache_committed(&self, read: &RegionRead, encoded: &Bytes, found: &txn::Found) {
+        if let Ok(shard) = self.service.host.local(RegionId(read.region.id)) {
+            cache_committed(&shard, read, encoded, found);
         }
     }
 
@@ -271,6 +268,14 @@ impl Request {
             with_pessimistic_locks(&shard, RegionId(read.region.id), |locks| locks.get_all([&key::encode(&key)]));
         let work = move |view: &RegionView| mvcc_by_key(&reader(view).with_pessimistic_locks(&locks), &key);
         self.point_read(read, usize::MAX, prost::Message::encoded_len, work).await
+    }
+}
+
+/// Offers the value of an encoded key to the row cache, if it stays valid until the key's next write.
+pub(super) fn cache_committed(shard: &shard::Shard, read: &RegionRead, encoded: &[u8], found: &txn::Found) {
+    if let txn::Found { value: Some(value), valid_from: Some(since), .. } = found {
+        shard.cache_newest_ts(read, encoded, found.newest_ts);
+        shard.cache_row(read, KeyKind::Txn, encoded, &Row { value, time: since.0 });
     }
 }
 

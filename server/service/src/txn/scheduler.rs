@@ -6,6 +6,7 @@ use std::time::Duration;
 use base::{Instant, RegionId};
 use bytes::Bytes;
 use executor::{Class, PoolDrop};
+use futures_util::FutureExt as _;
 use mvcc::txn::{LocksByKey, Plan, Planned, Reader, TimeStamp, TxnError, Waiter, holder_infos, key};
 use proto::kvrpcpb::{self as kv, Context};
 
@@ -59,7 +60,8 @@ pub(super) struct WaitOptions {
 }
 
 pub(super) enum RunResult<A> {
-    Done(A),
+    /// The plan has been written.
+    Done(Box<Planned<A>>),
     /// The request is queued for a key that another transaction has locked.
     Waiting(Queued),
 }
@@ -98,21 +100,29 @@ impl Job {
 
 impl Request {
     /// Runs a command that does not wait for locks.
-    pub(super) async fn command<A: Send + 'static>(
+    pub(super) fn command<A: Send + 'static>(
         &mut self,
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
-    ) -> Outcome<A> {
-        self.schedule(job, work).await?.into_response()
+    ) -> impl Future<Output = Outcome<A>> {
+        self.schedule(job, work).map(|result| result?.into_response())
     }
 
     /// Latches the keys of `job`, runs `work` on a snapshot, and writes the plan of its result.
-    ///
-    /// Runs in a separate task, so that a client disconnect cannot release the latches between the read and the write.
-    pub(super) async fn schedule<T: Finish>(
+    pub(super) fn schedule<T: Finish>(
         &mut self,
         job: Job,
         work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
+    ) -> impl Future<Output = Outcome<RunResult<T::Response>>> {
+        // Both have hundreds of bytes, which each nested future would copy.
+        let work = Arc::new(PoolDrop::new(self.are_many(job.keys.len()), work));
+        self.check_and_run(Box::new(job), work)
+    }
+
+    async fn check_and_run<T: Finish>(
+        &mut self,
+        job: Box<Job>,
+        work: Arc<PoolDrop<impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static>>,
     ) -> Outcome<RunResult<T::Response>> {
         if job.locking_txn.is_some() {
             let check = |keys: &[Bytes]| {
@@ -125,6 +135,13 @@ impl Request {
         }
         self.region.set(Some(RegionId(job.context.region_id)));
         let limit = self.service.background_limit(&job.context);
+        if self.is_detached && limit.is_none() {
+            self.service.metrics.tikv().start_command();
+            let result = self.run(job, work).await;
+            self.service.metrics.tikv().finish_command();
+            return result;
+        }
+        // A task of its own, so that a client's disconnect cannot release the latches between the read and the write.
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let charged = inner.tracker.offloaded;
@@ -144,12 +161,13 @@ impl Request {
 
     async fn run<T: Finish>(
         &mut self,
-        job: Job,
-        work: impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static,
+        mut job: Box<Job>,
+        work: Arc<PoolDrop<impl Fn(&Reader<'_, RegionView>) -> Result<T, TxnError> + Send + Sync + 'static>>,
     ) -> Outcome<RunResult<T::Response>> {
+        let keys = std::mem::take(&mut job.keys);
         let Job {
-            context,
-            keys,
+            ref context,
+            keys: _,
             raises_max_ts_to,
             is_from_resolver,
             stored_ts,
@@ -159,16 +177,15 @@ impl Request {
             wait,
             is_pipelined,
             ignores_max_ts,
-        } = job;
+        } = *job;
         let (service, count, is_large) = (self.service.clone(), keys.len(), self.are_many(keys.len()));
-        let work = Arc::new(PoolDrop::new(is_large, work));
         let (concurrency, host) = (&service.concurrency, &service.host);
         if is_from_resolver {
-            self.check_resolver_ts(&context, raises_max_ts_to).await?;
+            self.check_resolver_ts(context, raises_max_ts_to).await?;
         }
         concurrency.validate_ts(host, raises_max_ts_to).await?;
         self.check_stored_ts(stored_ts).await?;
-        let bug = self.injected_bug(&context);
+        let bug = self.injected_bug(context);
         let encode = move || {
             let encoded = encode_all(&keys);
             let latches =
@@ -176,7 +193,7 @@ impl Request {
             (PoolDrop::new(is_large, encoded), latches)
         };
         let (encoded, latches) = self.for_keys(count, encode).await;
-        let latch_guard = self.latch(&context, latches).await?;
+        let latch_guard = self.latch(context, latches).await?;
         let must_sync = calculates_commit_ts && bug != Some(InjectedBug::MaxTsNotSynced);
         let region = RegionId(context.region_id);
         let pass = service.fences.enter(region, &encoded).await?;
@@ -185,7 +202,7 @@ impl Request {
             if must_sync {
                 concurrency.sync(host, region).await?;
             }
-            let (shard, read) = self.leader_snapshot(&context).await?;
+            let (shard, read) = self.leader_snapshot(context).await?;
             let status = shard.region_status(region);
             concurrency.update_max_ts(raises_max_ts_to);
             let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&*encoded));
@@ -194,7 +211,7 @@ impl Request {
             let work = work.clone();
             let execute = move |view: &RegionView| {
                 let reader = reader(view).with_pessimistic_locks(&locks).with_newest_ts(newest_ts);
-                match work(&reader) {
+                match work(&reader).map(Box::new) {
                     Err(TxnError::Read(error)) => Err(error),
                     // `met_stored_lock`: the command found a lock in the engine. `overwritten_commit_ts`: the newest
                     // commit above `for_update_ts` that the command overwrites, or 0.
@@ -234,15 +251,17 @@ impl Request {
         let shows_locks = bug != Some(InjectedBug::PrewriteSkipsMemoryLocks);
         let batch_guard = (shows_locks && is_large).then(|| concurrency.insert_batch(batch));
         let finish = move || {
-            let Planned { mut plan, response } = output.finish(max_ts);
-            fault::inject_into_plan(bug, &mut plan);
+            let mut planned = output.finish(max_ts);
+            let plan = &mut planned.plan;
+            fault::inject_into_plan(bug, plan);
             plan.changes.retain(is_storable);
             if is_large {
                 plan.in_memory = Vec::new();
             }
-            (written_locks(&plan.changes), plan, response)
+            (written_locks(&plan.changes), planned)
         };
-        let (locks, Plan { changes, in_memory, released }, response) = self.for_keys(count, finish).await;
+        let (locks, mut planned) = self.for_keys(count, finish).await;
+        let Plan { changes, in_memory, released } = std::mem::take(&mut planned.plan);
         let _guard = batch_guard.or_else(|| shows_locks.then(|| concurrency.insert_locks(&in_memory)));
         if !changes.is_empty() {
             let proposal = Proposal {
@@ -264,7 +283,7 @@ impl Request {
         } else {
             latch_guard.release().await;
         }
-        Ok(RunResult::Done(response))
+        Ok(RunResult::Done(planned))
     }
 
     /// Queues the request for a key that another transaction has locked.
@@ -287,7 +306,7 @@ impl<A> RunResult<A> {
     /// Returns the response of a command that does not wait for locks.
     pub(super) fn into_response(self) -> Outcome<A> {
         match self {
-            RunResult::Done(response) => Ok(response),
+            RunResult::Done(done) => Ok(done.response),
             RunResult::Waiting(queued) => Err(TxnError::KeyIsLocked(queued.info).into()),
         }
     }

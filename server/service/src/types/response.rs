@@ -38,11 +38,12 @@ impl From<ReadError> for CommandError {
 }
 
 /// A response that can be sent.
-pub(crate) trait Encode {
-    /// Returns how many bytes `into_encoded` has to write.
+pub(crate) trait Encode: Send {
+    /// Returns how many bytes `encode_with` has to write.
     fn bytes_to_encode(&self) -> usize;
 
-    fn into_encoded(self) -> Vec<u8>;
+    /// Encodes the response and then the encoded fields of `suffix`. It may take the response's contents.
+    fn encode_with(&mut self, suffix: &[u8]) -> Vec<u8>;
 }
 
 impl<M: prost::Message> Encode for M {
@@ -50,25 +51,11 @@ impl<M: prost::Message> Encode for M {
         self.encoded_len()
     }
 
-    fn into_encoded(self) -> Vec<u8> {
-        self.encode_to_vec()
-    }
-}
-
-/// [`Encode`] as a trait object, so that the code for large responses is compiled once for all commands.
-pub(crate) trait LargeResponse: Send {
-    fn encoded_bytes(&self) -> usize;
-
-    fn encode_boxed(self: Box<Self>) -> Vec<u8>;
-}
-
-impl<R: Encode + Send> LargeResponse for R {
-    fn encoded_bytes(&self) -> usize {
-        self.bytes_to_encode()
-    }
-
-    fn encode_boxed(self: Box<Self>) -> Vec<u8> {
-        self.into_encoded()
+    fn encode_with(&mut self, suffix: &[u8]) -> Vec<u8> {
+        let mut encoded = Vec::with_capacity(self.encoded_len() + suffix.len());
+        self.encode_raw(&mut encoded);
+        encoded.extend_from_slice(suffix);
+        encoded
     }
 }
 
@@ -81,36 +68,40 @@ impl<R> From<EncodedPairs> for ScanResponse<R> {
     }
 }
 
-impl<R> Encode for ScanResponse<R> {
+impl<R: Send> Encode for ScanResponse<R> {
     fn bytes_to_encode(&self) -> usize {
         0
     }
 
-    fn into_encoded(self) -> Vec<u8> {
-        self.0
+    fn encode_with(&mut self, suffix: &[u8]) -> Vec<u8> {
+        self.0.extend_from_slice(suffix);
+        std::mem::take(&mut self.0)
     }
 }
 
 impl<R: ErrorResponse> ErrorResponse for ScanResponse<R> {
     fn region(error: proto::errorpb::Error) -> Self {
-        ScanResponse(R::region(error).into_encoded(), PhantomData)
+        ScanResponse(R::region(error).encode_with(&[]), PhantomData)
     }
 
     fn request(error: String) -> Self {
-        ScanResponse(R::request(error).into_encoded(), PhantomData)
+        ScanResponse(R::request(error).encode_with(&[]), PhantomData)
     }
 
     fn read(error: String) -> Self {
-        ScanResponse(R::read(error).into_encoded(), PhantomData)
+        ScanResponse(R::read(error).encode_with(&[]), PhantomData)
     }
 
     fn key(error: kv::KeyError) -> Self {
-        ScanResponse(R::key(error).into_encoded(), PhantomData)
+        ScanResponse(R::key(error).encode_with(&[]), PhantomData)
     }
 }
 
 /// A response type that can carry errors.
-pub(crate) trait ErrorResponse: Encode + Sized + Send + 'static {
+pub(crate) trait ErrorResponse: Encode + Sized + 'static {
+    /// The number of the field for execution details, if the type has one. No handler sets that field.
+    const DETAILS_FIELD: Option<u8> = None;
+
     /// Returns a response with only a region error.
     fn region(error: proto::errorpb::Error) -> Self;
     /// Returns a response with only an error text.
@@ -122,10 +113,6 @@ pub(crate) trait ErrorResponse: Encode + Sized + Send + 'static {
     /// Returns a response with only a key error. Raw commands have none.
     fn key(error: kv::KeyError) -> Self {
         Self::request(format!("{error:?}"))
-    }
-    /// Returns the field for execution details, if the type has one.
-    fn exec_details(&mut self) -> Option<&mut Option<kv::ExecDetailsV2>> {
-        None
     }
 }
 

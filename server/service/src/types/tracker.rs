@@ -63,8 +63,8 @@ impl Tracker {
         stages
     }
 
-    /// Returns the execution details for a transactional response. Raw responses have no such field in TiKV 8.5, so
-    /// their details appear only in the slow log.
+    /// Returns the execution details for the slow log. A transactional response gets the same from
+    /// [`Details`](super::details::Details). Raw responses have no such field in TiKV 8.5.
     pub(crate) fn details(&self, now: Instant) -> kvrpcpb::ExecDetailsV2 {
         let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let time_detail_v2 = Some(kvrpcpb::TimeDetailV2 {

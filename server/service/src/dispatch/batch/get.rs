@@ -11,7 +11,7 @@ use mvcc::txn::TimeStamp;
 use prost::Message as _;
 use proto::kvrpcpb::{Context, RawGetResponse};
 use proto::shallow::tag;
-use proto::shallow::wire::{Fields, bytes_len, put_bytes};
+use proto::shallow::wire::Fields;
 
 use super::RequestGroup;
 use crate::TikvService;
@@ -22,7 +22,7 @@ use crate::txn::TxnGetGroup;
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
 use shard::read::lacks_lease;
-use shard::{KeyKind, RegionRead, Row, Shard};
+use shard::{KeyKind, RegionRead, Shard};
 
 /// Field numbers of `kvrpcpb.RawGetRequest` (`KEY`, `CF`) and `RawGetResponse` (`VALUE`).
 const KEY: u32 = 2;
@@ -47,10 +47,12 @@ impl TikvService {
             let may_start = burst.may_continue(executor::now());
             let mut group = may_start.then(|| TxnGetGroup::new(self, &gets.context, arrived)).flatten();
             let respond = |(body, arrived)| {
-                group
-                    .as_mut()
-                    .filter(|group| burst.may_continue(group.now))?
-                    .get(body, arrived, |bytes| burst.charge(bytes))
+                group.as_mut().filter(|group| burst.may_continue(group.now))?.get(
+                    body,
+                    arrived,
+                    &burst.arena,
+                    |bytes| burst.charge(bytes),
+                )
             };
             return gets.requests.iter().map(get).map(respond).collect();
         }
@@ -119,14 +121,12 @@ impl SharedRead {
     }
 
     fn get_from_row_cache(&mut self, key: &[u8], burst: &Burst) -> Option<Bytes> {
-        let encode = |row: Row<&[u8]>| {
-            let is_alive = RawValue { value: row.value, expires: row.time, deleted: false }.is_alive(self.reader.now);
-            if is_alive { encode_value(&mut self.request, row.value, burst) } else { None }
+        let row = match self.reader.mode {
+            RawMode::V2 => self.shard.borrow_row(&self.read, KeyKind::Raw, &RawMode::V2.prefix(key))?,
+            _ => self.shard.borrow_row(&self.read, KeyKind::Raw, key)?,
         };
-        match self.reader.mode {
-            RawMode::V2 => self.shard.with_row(&self.read, KeyKind::Raw, &RawMode::V2.prefix(key), encode)?,
-            _ => self.shard.with_row(&self.read, KeyKind::Raw, key, encode)?,
-        }
+        let is_alive = RawValue { value: &*row.value, expires: row.time, deleted: false }.is_alive(self.reader.now);
+        if is_alive { encode_value(&mut self.request, &row.value, burst) } else { None }
     }
 
     fn get_from_block_cache(&mut self, key: &[u8], burst: &Burst) -> Option<Bytes> {
@@ -149,7 +149,5 @@ fn encode_value(request: &mut Request, value: &[u8], burst: &Burst) -> Option<By
         .filter(|quota| burst.charge(value.len()) && quota.has_space(value.len()))?;
     request.tracker.keys += 1;
     request.tracker.bytes += value.len() as u64;
-    let mut response = Vec::with_capacity(bytes_len(VALUE, value));
-    put_bytes(VALUE, value, &mut response);
-    Some(quota.track(response))
+    Some(burst.arena.encode(VALUE, value, &[], quota))
 }

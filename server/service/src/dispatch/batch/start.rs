@@ -8,7 +8,6 @@ use auth::table::batch_command;
 use base::{CoreId, Instant};
 use bytes::Bytes;
 use executor::Class;
-use futures_util::FutureExt as _;
 use prost::Message as _;
 use proto::shallow::{Command, tag};
 use proto::{kvrpcpb, tikvpb};
@@ -69,9 +68,9 @@ pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mu
     }
     let (groups, puts) = group_by_context(puts, body_of);
     groups.into_iter().for_each(|puts| start_puts(stream, puts));
+    let burst = Burst::new(now, gets.len() + txn_gets.len());
     let (groups, gets) = group_gets(gets, body_of);
     let (txn_groups, txn_gets) = group_gets(txn_gets, body_of);
-    let burst = Burst::new(now);
     groups.into_iter().chain(txn_groups).for_each(|gets| start_gets(stream, gets, &burst));
     puts.into_iter()
         .chain(gets)
@@ -168,20 +167,12 @@ fn respond_malformed(stream: &Stream, command: &Command) {
     stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
 }
 
-/// Runs a command on this core. No task is spawned if it completes at once, as cached reads do.
+/// Runs a command on this core.
 fn start_local(stream: &Rc<Stream>, Received { command, header, arrived }: Received) {
-    let mut work =
-        stream.service.execute(command.tag, command.body.clone(), arrived, None, stream.cancellation_of(command.tag));
-    if let Some(result) = (&mut work).now_or_never() {
-        return finish(stream, command, result, arrived);
-    }
-    let in_flight = stream.service.admission.track(command.tag, &header.unwrap_or_default(), 1);
-    let stream = stream.clone();
-    executor::spawn_local(Class::Foreground, async move {
-        let result = work.await;
-        drop(in_flight);
-        finish(&stream, command, result, arrived);
-    });
+    let (tag, body, owner) = (command.tag, command.body.clone(), stream.clone());
+    let times = RequestTimes { arrived, queued: arrived, deadline: None };
+    let respond = move |result| finish(&owner, command, result, arrived);
+    stream.service.start((tag, body, &header.unwrap_or_default()), times, stream.cancellation_of(tag), respond);
 }
 
 /// Runs raw puts on this core as one write, or individually if that write is rejected.
