@@ -92,7 +92,8 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
 /// its leader. This finds what beacons cannot show, such as a peer that was removed while all messages to it were lost.
 fn patrol(shard: &Shard) {
     let (from, mut peers) = (&shard.peers.wakeups.patrol_from, shard.peers.borrow_mut());
-    let Some((region, peer)) = peers.range_mut(from.take()..).next() else { return };
+    let Some(region) = peers.range(from.take()..).next().map(|(region, _)| *region) else { return };
+    let Some(peer) = peers.get_mut(&region) else { return };
     from.set(RegionId(region.0.saturating_add(1)));
     let last_contact = peer.role.leader_seen_at.max(peer.hibernation.resolved_at);
     if !peer.is_leader() && executor::now().since(last_contact) > shard.ctx.config.leader_missing_timeout {

@@ -1,12 +1,13 @@
 //! The peers and tombstones of a shard.
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeFrom;
 use std::sync::Arc;
 
 use base::RegionId;
 use engine::{FilterPauseGuard, GcContext};
+use foldhash::fast::FixedState;
 use proto::metapb;
 
 use crate::peer::{PeerState, Phase};
@@ -47,20 +48,24 @@ pub(crate) struct PeerTable {
     gc: Option<Arc<GcContext>>,
 }
 
-/// The peers by region id. They are boxed, because the nodes of the tree are often half empty.
-pub(crate) struct Peers(BTreeMap<RegionId, Box<PeerState>>);
+/// The peers by region id. Each request and message looks one up several times. Iteration is in the order of the ids.
+#[derive(Default)]
+pub(crate) struct Peers {
+    by_id: HashMap<RegionId, Box<PeerState>, FixedState>,
+    ids: BTreeSet<RegionId>,
+}
 
 impl Peers {
     pub(crate) fn get(&self, region: &RegionId) -> Option<&PeerState> {
-        self.0.get(region).map(Box::as_ref)
+        self.by_id.get(region).map(Box::as_ref)
     }
 
     pub(crate) fn contains_key(&self, region: &RegionId) -> bool {
-        self.0.contains_key(region)
+        self.by_id.contains_key(region)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.ids.len()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&RegionId, &PeerState)> {
@@ -68,15 +73,25 @@ impl Peers {
     }
 
     pub(crate) fn range(&self, range: RangeFrom<RegionId>) -> impl Iterator<Item = (&RegionId, &PeerState)> {
-        self.0.range(range).map(|(region, peer)| (region, &**peer))
+        self.ids.range(range).map(|region| (region, &*self.by_id[region]))
     }
 
     pub(crate) fn keys(&self) -> impl Iterator<Item = &RegionId> {
-        self.0.keys()
+        self.ids.iter()
     }
 
     pub(crate) fn values(&self) -> impl Iterator<Item = &PeerState> + Clone {
-        self.0.values().map(Box::as_ref)
+        self.ids.iter().map(|region| &*self.by_id[region])
+    }
+
+    fn insert(&mut self, region: RegionId, peer: Box<PeerState>) -> Option<Box<PeerState>> {
+        self.ids.insert(region);
+        self.by_id.insert(region, peer)
+    }
+
+    fn remove(&mut self, region: RegionId) -> Option<Box<PeerState>> {
+        self.ids.remove(&region);
+        self.by_id.remove(&region)
     }
 }
 
@@ -96,7 +111,7 @@ pub(crate) struct PeersMut<'a> {
 impl Drop for PeersMut<'_> {
     fn drop(&mut self) {
         while let Some(region) = self.touched.pop() {
-            if let Some(peer) = self.peers.0.get_mut(&region).filter(|peer| peer.hibernates_with_work()) {
+            if let Some(peer) = self.peers.by_id.get_mut(&region).filter(|peer| peer.hibernates_with_work()) {
                 base::rare::reached("work for a hibernating peer");
                 peer.hibernation.queue();
                 self.wakeups.add(peer);
@@ -107,23 +122,17 @@ impl Drop for PeersMut<'_> {
 
 impl PeersMut<'_> {
     pub(crate) fn get_mut(&mut self, region: &RegionId) -> Option<&mut PeerState> {
-        self.peers.0.get_mut(region).map(|peer| touch(&mut self.touched, peer))
+        self.peers.by_id.get_mut(region).map(|peer| touch(&mut self.touched, peer))
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (&RegionId, &mut PeerState)> {
-        self.range_mut(RegionId(0)..)
+        let (mut peers, touched) = (Vec::from_iter(&mut self.peers.by_id), &mut *self.touched);
+        peers.sort_by_cached_key(|(region, _)| **region);
+        peers.into_iter().map(move |(region, peer)| (region, touch(touched, peer)))
     }
 
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut PeerState> {
         self.iter_mut().map(|(_, peer)| peer)
-    }
-
-    pub(crate) fn range_mut(
-        &mut self,
-        range: RangeFrom<RegionId>,
-    ) -> impl Iterator<Item = (&RegionId, &mut PeerState)> {
-        let touched = &mut *self.touched;
-        self.peers.0.range_mut(range).map(move |(region, peer)| (region, touch(touched, peer)))
     }
 
     /// The injected bug that leaves the changed peers asleep.
@@ -148,7 +157,7 @@ impl PeerTable {
     ) -> PeerTable {
         tombstones.iter().for_each(|(region, last)| registry.record(*region, last.peer, Presence::Destroyed));
         PeerTable {
-            peers: Peers(BTreeMap::new()).into(),
+            peers: RefCell::default(),
             touched: RefCell::default(),
             ranges: RefCell::default(),
             tombstones: tombstones.into(),
@@ -269,7 +278,7 @@ impl PeerTable {
         self.checks.add(region);
         self.generation.update(|generation| generation + 1);
         let range = peer.meta.region.clone();
-        if let Some(old) = self.peers.borrow_mut().0.insert(region, Box::new(peer)) {
+        if let Some(old) = self.peers.borrow_mut().insert(region, Box::new(peer)) {
             assert!(old.phase == Phase::Stopped, "replaced the running peer of region {region}");
             self.unindex(&old.meta.region);
             self.plans.void(RangeChange::Peer, &old.meta.region);
@@ -283,7 +292,7 @@ impl PeerTable {
     pub(crate) fn remove(&self, region: RegionId) -> Option<PeerState> {
         self.checks.remove(region);
         self.generation.update(|generation| generation + 1);
-        let peer = self.peers.borrow_mut().0.remove(&region)?;
+        let peer = self.peers.borrow_mut().remove(region)?;
         self.unindex(&peer.meta.region);
         self.plans.void(RangeChange::Peer, &peer.meta.region);
         self.flashbacks.borrow_mut().remove(&region);
