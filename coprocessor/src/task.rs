@@ -6,6 +6,7 @@ use base::UnixTime;
 use bytes::Bytes;
 use mvcc::ReadView;
 use mvcc::raw::Step;
+use mvcc::runs::RunUsage;
 use mvcc::txn::{Pairs, RangeScan, ReadOptions, ScanRange, Stats, TxnError};
 use prost::Message;
 use proto::coprocessor::{KeyRange, Request, Response};
@@ -250,6 +251,11 @@ impl Task {
     /// Returns the number of scanned rows, and the work of reading them.
     pub fn stats(&self) -> (u64, Stats) {
         (self.rows, self.scan.stats())
+    }
+
+    /// Returns the scan's use of cached runs.
+    pub fn run_usage(&self) -> &RunUsage {
+        self.scan.run_usage()
     }
 
     /// Returns the work of the scan, in the unit of a step's `entries`.

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::Cf;
+use crate::runs::RunView;
 
 /// A failed read. A missing key is not an error, but `Ok(None)`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,6 +65,11 @@ pub trait ReadView {
     /// key, so the engine can skip SSTs that have none.
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
         self.cursor(Cf::Write, encoded, &after(encoded))
+    }
+
+    /// Returns the cached runs that a scan may read instead of this view.
+    fn runs(&self) -> Option<&RunView> {
+        None
     }
 }
 

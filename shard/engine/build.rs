@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 13] = [
+const SOURCES: [&str; 14] = [
     "src/rocks/encrypted_files.cc",
     "src/rocks/file_checksum.cc",
     "src/rocks/file_system.cc",
@@ -15,6 +15,7 @@ const SOURCES: [&str; 13] = [
     "src/rocks/rate_limiter.cc",
     "src/rocks/recent.cc",
     "src/rocks/recompress.cc",
+    "src/rocks/reservation.cc",
     "src/rocks/sst_reader.cc",
     "src/rocks/sst_stream.cc",
 ];

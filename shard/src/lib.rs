@@ -94,6 +94,7 @@ pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
 pub use types::outgoing::{Outgoing, RaftMessages, decode_frame};
+pub use types::range_cache_config::RangeCacheConfig;
 pub use types::range_deletes::range_deletes_after;
 pub use types::records::{
     ApplyHashRecord, ApplyingRecord, HorizonPart, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY,

@@ -30,6 +30,7 @@ impl Config {
             region_max_keys: Some(sizing.shard.region_max_keys),
             node_lock_memory: Some(sizing.shard.pessimistic.node_bytes_max as u64),
             row_cache: sizing.budget.parts.iter().find(|(part, _)| *part == "row-cache").map(|(_, bytes)| *bytes),
+            range_cache: Some(sizing.range_cache_bytes),
             replay_cap: Some(sizing.log.replay_cap_bytes),
             log_segment_size: Some(sizing.log.segment_bytes),
             log_retention: Some(sizing.shard.log_retention_bytes),

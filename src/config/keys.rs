@@ -393,6 +393,10 @@ keys! {
     /// Cache of recently read rows, for all shards together. 0 disables it. Default: 1/8 of the block cache.
     #[key("basalt.row-cache", "size")]
     row_cache: Option<u64> = None,
+    /// The most that the cache of repeatedly scanned ranges takes out of the block cache, for all shards together. 0
+    /// disables it, and the maximum is 3/4 of the block cache. Default: 1/2 of the block cache.
+    #[key("basalt.range-cache", "size")]
+    range_cache: Option<u64> = None,
     /// Data block size of new SSTs, from 1 KiB to 1 MiB.
     #[key("basalt.block-size", "size_in_bytes")]
     block_size: u64 = RocksOptions::default().block_bytes as u64,

@@ -37,6 +37,8 @@ pub struct Sizing {
     pub cores: usize,
     pub budget: MemoryBudget,
     pub block_cache_bytes: u64,
+    /// The part of the block cache that the range caches of all shards may take.
+    pub range_cache_bytes: u64,
     /// RocksDB's threads for flushes and compactions.
     pub background_jobs: u64,
     /// How many SSTs may stay open.
@@ -94,6 +96,7 @@ impl Sizing {
             cores,
             budget: MemoryBudget { total_bytes, parts: Vec::new() },
             block_cache_bytes: 0,
+            range_cache_bytes: 0,
             open_ssts: 0,
             background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
             shard: shard_config(config, shards),
@@ -146,6 +149,17 @@ impl Sizing {
         let rows = size("basalt.row-cache", config.row_cache, blocks / 8);
         let default_locks = (self.shard.pessimistic.node_bytes_max as u64).min(total / 32 / MIB * MIB);
         let locks = size("pessimistic-txn.in-memory-instance-size-limit", config.node_lock_memory, default_locks);
+        let ranges = config.range_cache.unwrap_or(blocks / 2);
+        self.range_cache_bytes = ranges.min(blocks / 4 * 3);
+        if ranges > self.range_cache_bytes {
+            self.warnings.push(format!(
+                "basalt.range-cache is {}, but it is a part of the block cache, and may take only three quarters; {} is used \
+                 instead; raise storage.block-cache.capacity for more",
+                format_size(ranges),
+                format_size(self.range_cache_bytes)
+            ));
+        }
+        self.shard.range_cache.bytes_max = self.range_cache_bytes / shards;
         self.block_cache_bytes = blocks;
         self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;

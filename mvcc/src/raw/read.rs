@@ -1,8 +1,10 @@
 //! Raw reads: point gets, and resumable forward and reverse scans.
 
+use base::TimeStamp;
 use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
+use crate::runs::{Piece, Rows, RunUsage, RunView};
 use crate::step::{Step, step_bytes};
 use crate::{Cf, Cursor, Cursors, EncodedPairs, ReadError, ReadView};
 
@@ -15,6 +17,13 @@ pub struct RawReader {
     pub cf: Cf,
     /// The current time in Unix seconds, for TTL checks.
     pub now: u64,
+}
+
+impl RawReader {
+    /// Returns whether scans can read [`RunKind::Raw`](crate::runs::RunKind::Raw).
+    pub fn can_use_runs(self) -> bool {
+        self.mode != RawMode::V2 && self.cf == Cf::Default
+    }
 }
 
 /// Returns the newest value of `key`, unless it is deleted or expired.
@@ -79,6 +88,7 @@ pub struct ScanState {
     candidate: Option<(Bytes, Bytes)>,
     pairs: EncodedPairs,
     entries_visited: u64,
+    run_usage: RunUsage,
 }
 
 impl ScanState {
@@ -100,7 +110,8 @@ impl ScanState {
         };
         let done = options.limit == 0 || (!upper.is_empty() && lower >= upper);
         let pairs = EncodedPairs::new(options.limit);
-        ScanState { reader, options, lower, upper, done, candidate: None, pairs, entries_visited: 0 }
+        let run_usage = RunUsage::default();
+        ScanState { reader, options, lower, upper, done, candidate: None, pairs, entries_visited: 0, run_usage }
     }
 
     /// Reads between one and `entries` entries, including old versions. Stops early if they are large.
@@ -122,9 +133,27 @@ impl ScanState {
             return Ok(Step::Done);
         }
         let (entries, bytes_max) = (entries.max(1), self.bytes() + step_bytes(entries as u64) as u64);
-        let mut cursor = match cursors.entries.take() {
-            Some(cursor) => cursor,
-            None => view.cursor(self.reader.cf, &self.lower, &self.upper)?,
+        let is_at_end = match view.runs().filter(|_| self.reader.can_use_runs()) {
+            Some(runs) => self.read_pieces(view, runs, cursors, entries, bytes_max)?,
+            None => self.read_engine(view, cursors, None, entries, bytes_max)?,
+        };
+        self.done = is_at_end || self.pairs.remaining() == 0;
+        Ok(if self.done { Step::Done } else { Step::More })
+    }
+
+    /// Reads up to `entries` entries of `piece`, or of the whole range. Returns true at its end.
+    fn read_engine<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut Cursors<V::Cursor>,
+        piece: Option<&Piece<'_>>,
+        entries: usize,
+        bytes_max: u64,
+    ) -> Result<bool, ReadError> {
+        let mut cursor = match (cursors.entries.take(), piece) {
+            (Some(cursor), _) => cursor,
+            (None, Some(piece)) => view.cursor(self.reader.cf, piece.lower, piece.upper)?,
+            (None, None) => view.cursor(self.reader.cf, &self.lower, &self.upper)?,
         };
         let is_at_end = match (self.reader.mode, self.options.reverse) {
             (RawMode::V1 | RawMode::V1Ttl, _) => self.read_unversioned(&mut cursor, entries, bytes_max)?,
@@ -132,8 +161,68 @@ impl ScanState {
             (RawMode::V2, true) => self.backward(&mut cursor, entries, bytes_max)?,
         };
         cursors.entries = Some(cursor);
-        self.done = is_at_end || self.pairs.remaining() == 0;
-        Ok(if self.done { Step::Done } else { Step::More })
+        Ok(is_at_end)
+    }
+
+    /// Reads up to `entries` entries from runs and from the gaps between them. Returns true at the end of the range.
+    fn read_pieces<V: ReadView>(
+        &mut self,
+        view: &V,
+        runs: &RunView,
+        cursors: &mut Cursors<V::Cursor>,
+        mut entries: usize,
+        bytes_max: u64,
+    ) -> Result<bool, ReadError> {
+        let reverse = self.options.reverse;
+        loop {
+            let (lower, upper) = (self.lower.clone(), self.upper.clone());
+            let piece = runs.piece((&lower, &upper), reverse, TimeStamp::MAX);
+            cursors.enter(&piece);
+            let (entries_before, bytes_before) = (self.entries_visited, self.bytes());
+            let is_at_end = match piece.rows {
+                Some(rows) => self.read_rows(rows, &piece, entries, bytes_max)?,
+                None => self.read_engine(view, cursors, Some(&piece), entries, bytes_max)?,
+            };
+            let (read, bytes) = (self.entries_visited - entries_before, self.bytes() - bytes_before);
+            let position = if reverse { &mut self.upper } else { &mut self.lower };
+            self.run_usage.rows += if piece.rows.is_some() { read } else { 0 };
+            self.run_usage.record(runs, &piece, Some(&position[..]).filter(|_| !is_at_end), read, bytes);
+            if !is_at_end || piece.is_last {
+                return Ok(is_at_end);
+            }
+            piece.end().clone_into(position);
+            entries = entries.saturating_sub(read.max(1) as usize);
+            if entries == 0 || self.is_full(bytes_max) {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Reads up to `entries` rows of a piece that has a run. Returns true at its end.
+    fn read_rows(&mut self, rows: &Rows, piece: &Piece<'_>, entries: usize, bytes_max: u64) -> Result<bool, ReadError> {
+        let (mut indexes, entries_max) =
+            (rows.find(piece.lower, piece.upper), self.entries_visited.saturating_add(entries as u64));
+        while let Some(index) = if piece.reverse { indexes.next_back() } else { indexes.next() } {
+            let (key, stored) = rows.get(index);
+            self.entries_visited += 1;
+            self.push_if_alive(key, stored)?;
+            if !indexes.is_empty() && (self.is_full(bytes_max) || self.entries_visited >= entries_max) {
+                self.pass(key);
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Takes an unversioned key, and all that precede it in scan order, out of the remaining range.
+    #[inline]
+    fn pass(&mut self, key: &[u8]) {
+        if self.options.reverse {
+            key.clone_into(&mut self.upper);
+        } else {
+            key.clone_into(&mut self.lower);
+            self.lower.push(0);
+        }
     }
 
     /// Returns whether the step must end.
@@ -153,12 +242,7 @@ impl ScanState {
         for _ in 0..entries {
             let visit = |key: &[u8], stored: &[u8]| {
                 self.entries_visited += 1;
-                if reverse {
-                    key.clone_into(&mut self.upper);
-                } else {
-                    key.clone_into(&mut self.lower);
-                    self.lower.push(0);
-                }
+                self.pass(key);
                 self.push_if_alive(key, stored)
             };
             let visited = if reverse { cursor.prev_with(visit)? } else { cursor.next_with(visit)? };
@@ -268,6 +352,11 @@ impl ScanState {
     #[inline]
     pub fn bytes(&self) -> u64 {
         self.pairs.bytes()
+    }
+
+    /// Returns the scan's use of cached runs so far.
+    pub fn run_usage(&self) -> &RunUsage {
+        &self.run_usage
     }
 
     /// Returns the results in scan order.

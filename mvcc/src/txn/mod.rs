@@ -33,6 +33,7 @@ mod scan;
 mod shared_locks;
 mod span;
 mod status_cache;
+mod version_steps;
 mod write;
 
 pub use base::TimeStamp;
@@ -57,4 +58,5 @@ pub use write::{WriteKind, WriteRecord};
 
 pub(crate) use long_values::LongValues;
 pub(crate) use reader::STEPS_BEFORE_SEEK;
+pub(crate) use span::{Sink, Span, SpanLimit};
 pub(crate) use write::plain_put;

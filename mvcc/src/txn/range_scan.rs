@@ -12,6 +12,7 @@ use super::pairs::Pairs;
 use super::read::LockAction;
 use super::span::{Span, SpanLimit};
 use super::{Isolation, KeyLocks, LockKind, ReadOptions, Reader, Stats, TxnError, find, key};
+use crate::runs::RunUsage;
 use crate::{Cf, Cursor, Cursors, ReadView};
 
 /// In a step's limit on entries, a seek counts as this many.
@@ -39,6 +40,7 @@ pub struct RangeScan {
     is_latest: bool,
     stats: Stats,
     work: u64,
+    run_usage: RunUsage,
 }
 
 impl RangeScan {
@@ -49,7 +51,8 @@ impl RangeScan {
             ranges.reverse();
         }
         let is_latest = options.isolation == Isolation::Snapshot;
-        RangeScan { ranges: ranges.into(), options, reverse, key_only, is_latest, stats: Stats::default(), work: 0 }
+        let (stats, run_usage) = Default::default();
+        RangeScan { ranges: ranges.into(), options, reverse, key_only, is_latest, stats, work: 0, run_usage }
     }
 
     /// Appends the next visible pairs to `out`: about `rows` of them, from about `entries` engine entries. Every call
@@ -118,7 +121,7 @@ impl RangeScan {
         let ((lower, upper), first) = (encode(&range), out.len());
         let mut open = std::mem::take(cursors);
         let mut span = Span::new(reader, &self.options, self.key_only, limit, out);
-        let mut last = span.read(&mut open, (&lower, &upper), self.reverse)?;
+        let mut last = span.read(&mut open, &mut self.run_usage, (&lower, &upper), self.reverse)?;
         self.is_latest &= !span.met_newer_version();
         if self.options.isolation != Isolation::ReadCommitted {
             let (lower, upper) = match &last {
@@ -222,6 +225,11 @@ impl RangeScan {
     /// Returns the work so far in entries. A seek counts as several, and so does a large record that is not returned.
     pub fn work(&self) -> u64 {
         self.work
+    }
+
+    /// Returns the scan's use of cached runs so far.
+    pub fn run_usage(&self) -> &RunUsage {
+        &self.run_usage
     }
 
     /// Returns the statistics so far.

@@ -5,16 +5,18 @@ use bytes::Bytes;
 use super::long_values::LongValues;
 use super::read::read_committed_value;
 use super::reader::STEPS_BEFORE_SEEK;
+use super::version_steps::VersionSteps;
 use super::write::plain_put;
 use super::{ReadOptions, Reader, TimeStamp, TxnError, WriteKind, WriteRecord, key};
-use crate::step::step_bytes;
+use crate::runs::{Piece, Rows, RunUsage};
+use crate::step::{Lookahead, step_bytes};
 use crate::{Cf, Cursor, Cursors, ReadError, ReadView};
 
 /// For this many long values or fewer, point reads are cheaper than a new cursor.
 const POINT_READS_MAX: usize = 2;
 
 /// Receives the pairs of a span.
-pub(super) trait Sink {
+pub(crate) trait Sink {
     /// Adds the value of an encoded key.
     fn push(&mut self, encoded: &[u8], value: &[u8]) -> Result<(), ReadError>;
     /// Returns the number of pairs.
@@ -25,7 +27,7 @@ pub(super) trait Sink {
 
 /// When a step ends.
 #[derive(Clone, Copy)]
-pub(super) struct SpanLimit {
+pub(crate) struct SpanLimit {
     pairs: usize,
     bytes: usize,
     entries: u64,
@@ -34,6 +36,11 @@ pub(super) struct SpanLimit {
 impl SpanLimit {
     pub(super) fn new(out: &impl Sink, rows: usize, entries: u64) -> SpanLimit {
         SpanLimit { pairs: out.len().saturating_add(rows), bytes: out.bytes() + step_bytes(entries), entries }
+    }
+
+    /// Returns a limit of `bytes` more in `out`, in any number of pairs.
+    pub(crate) fn of_bytes(out: &impl Sink, bytes: usize, entries: u64) -> SpanLimit {
+        SpanLimit { pairs: usize::MAX, bytes: out.bytes().saturating_add(bytes), entries }
     }
 
     #[inline]
@@ -63,7 +70,7 @@ enum Next {
 }
 
 /// One pass over the write CF, for a span: as many consecutive keys as one step allows. It ignores locks.
-pub(super) struct Span<'a, V: ReadView, S> {
+pub(crate) struct Span<'a, V: ReadView, S> {
     reader: &'a Reader<'a, V>,
     options: &'a ReadOptions,
     key_only: bool,
@@ -71,26 +78,80 @@ pub(super) struct Span<'a, V: ReadView, S> {
     out: &'a mut S,
     /// A read at a later timestamp might return other pairs.
     met_newer_version: bool,
+    newest_ts: TimeStamp,
+    steps: VersionSteps,
 }
 
 impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
-    pub(super) fn new(
+    pub(crate) fn new(
         reader: &'a Reader<'a, V>,
         options: &'a ReadOptions,
         key_only: bool,
         limit: SpanLimit,
         out: &'a mut S,
     ) -> Span<'a, V, S> {
-        Span { reader, options, key_only, limit, out, met_newer_version: false }
+        let (newest_ts, steps) = Default::default();
+        Span { reader, options, key_only, limit, out, met_newer_version: false, newest_ts, steps }
     }
 
-    pub(super) fn met_newer_version(&self) -> bool {
+    pub(crate) fn met_newer_version(&self) -> bool {
         self.met_newer_version
+    }
+
+    /// Returns the highest timestamp among the records of the keys that a forward span has read from the engine.
+    pub(crate) fn newest_ts(&self) -> TimeStamp {
+        self.newest_ts
     }
 
     /// Reads from one end of an encoded range. Returns the last key that it finished, or `None` if it finished the
     /// range. `cursors` are those of the preceding span, if any. After an error they must be dropped.
     pub(super) fn read(
+        &mut self,
+        cursors: &mut Cursors<V::Cursor>,
+        usage: &mut RunUsage,
+        range: (&[u8], &[u8]),
+        reverse: bool,
+    ) -> Result<Option<Vec<u8>>, TxnError> {
+        let Some(runs) = self.reader.view().runs() else { return self.read_engine(cursors, range, reverse) };
+        let (mut lower, mut upper) = range;
+        loop {
+            let piece = runs.piece((lower, upper), reverse, self.options.ts);
+            cursors.enter(&piece);
+            let (entries_before, bytes_before) = (self.reader.stats().entries_visited, self.out.bytes());
+            let last = match piece.rows {
+                Some(rows) => self.read_rows(rows, &piece)?,
+                None => self.read_engine(cursors, (piece.lower, piece.upper), reverse)?,
+            };
+            let entries = self.reader.stats().entries_visited - entries_before;
+            if piece.rows.is_some() {
+                usage.rows += entries;
+            } else {
+                let cut = last.as_ref().map(|last| if reverse { last.clone() } else { key::after(last) });
+                usage.record(runs, &piece, cut.as_deref(), entries, (self.out.bytes() - bytes_before) as u64);
+            }
+            if last.is_some() || piece.is_last {
+                return Ok(last);
+            }
+            *(if reverse { &mut upper } else { &mut lower }) = piece.end();
+        }
+    }
+
+    /// Like [`read`](Self::read), for a piece that has a run.
+    fn read_rows(&mut self, rows: &Rows, piece: &Piece<'_>) -> Result<Option<Vec<u8>>, ReadError> {
+        let mut indexes = rows.find(piece.lower, piece.upper);
+        while let Some(index) = if piece.reverse { indexes.next_back() } else { indexes.next() } {
+            let (encoded, value) = rows.get(index);
+            self.reader.step()?;
+            self.push(encoded, value)?;
+            if self.limit.is_reached(self.out, self.reader.work()) {
+                return Ok(Some(encoded.to_vec()));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`read`](Self::read), but uses no runs.
+    pub(crate) fn read_engine(
         &mut self,
         cursors: &mut Cursors<V::Cursor>,
         (lower, upper): (&[u8], &[u8]),
@@ -112,7 +173,7 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
             return Ok(has_rest.then(|| cursors.finished.clone()));
         }
         if is_new {
-            cursors.lookahead = writes.prev_entry()?;
+            cursors.lookahead.back(&mut writes)?;
         }
         self.backward(cursors.entries.insert(writes), &mut values, &mut cursors.lookahead)
     }
@@ -137,6 +198,7 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
                     }
                     encoded.clone_into(current);
                     (is_finished, versions) = (false, 0);
+                    self.newest_ts = self.newest_ts.max(commit_ts);
                 }
                 versions += 1;
                 // A value that is returned counts against the limit on bytes.
@@ -147,7 +209,7 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
             })?;
             let Some(next) = next else { return Ok(false) };
             match next? {
-                Next::Skip if versions > STEPS_BEFORE_SEEK => {
+                Next::Skip if self.steps.should_seek(versions) => {
                     self.reader.count_seek();
                     writes.seek(&key::after(current))?;
                     continue;
@@ -185,34 +247,54 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
         &mut self,
         writes: &mut V::Cursor,
         values: &mut LongValues<'_, V::Cursor>,
-        entry: &mut Option<(Bytes, Bytes)>,
+        entry: &mut Lookahead,
     ) -> Result<Option<Vec<u8>>, TxnError> {
-        while let Some((stored_key, _)) = &*entry {
-            let encoded = stored_key.slice_ref(key::split(stored_key)?.0);
+        // The current key, and its newest visible Put or Delete so far.
+        let (mut encoded, mut newest) = (Vec::new(), Vec::new());
+        while entry.exists {
+            key::split(&entry.key)?.0.clone_into(&mut encoded);
+            newest.clear();
             // The versions of a key come from the oldest to the newest.
-            let (mut newest, mut versions) = (None, 0);
-            while let Some((stored_key, stored)) = entry.as_ref().filter(|(key, _)| key.starts_with(&encoded)) {
+            let mut versions = 0;
+            while entry.exists && entry.key.starts_with(&encoded) {
                 self.reader.step()?;
                 versions += 1;
-                if versions > STEPS_BEFORE_SEEK {
+                if versions > 1 && self.steps.should_seek(versions) {
+                    newest.clear();
+                    self.push_by_point_get(&encoded)?;
+                    self.reader.count_seek();
+                    writes.seek_for_prev(&encoded)?;
+                    entry.back(writes)?;
                     break;
                 }
-                newest = self.visible_data(&encoded, key::split(stored_key)?.1, stored)?.or(newest);
-                *entry = writes.prev_entry()?;
+                if self.is_visible_data(&encoded, key::split(&entry.key)?.1, &entry.value)? {
+                    std::mem::swap(&mut newest, &mut entry.value);
+                }
+                entry.back(writes)?;
             }
-            if versions > STEPS_BEFORE_SEEK {
-                self.push_by_point_get(&encoded)?;
-                self.reader.count_seek();
-                writes.seek_for_prev(&encoded)?;
-                *entry = writes.prev_entry()?;
-            } else if let Some(record) = newest {
-                self.push_record(&encoded, &record, values)?;
+            match plain_put(&newest) {
+                Some((_, Some(value))) => self.push(&encoded, value)?,
+                Some((start_ts, None)) => self.push_long_value(&encoded, start_ts, values)?,
+                None if newest.is_empty() => {}
+                None => self.push_record(&encoded, &WriteRecord::decode_borrowed(&newest)?, values)?,
             }
             if self.is_full(values) {
-                return Ok(Some(encoded.into()));
+                return Ok(Some(encoded));
             }
         }
         Ok(None)
+    }
+
+    /// Like [`visible_data`](Self::visible_data), but does not copy a plain Put.
+    #[inline]
+    fn is_visible_data(&mut self, encoded: &[u8], ts: TimeStamp, stored: &[u8]) -> Result<bool, TxnError> {
+        let is_visible = ts <= self.options.ts;
+        if plain_put(stored).is_none() || (!is_visible && self.options.checks_newer()) {
+            return Ok(self.visible_data(encoded, ts, &Bytes::copy_from_slice(stored))?.is_some());
+        }
+        self.reader.count_bytes(stored);
+        self.met_newer_version |= !is_visible;
+        Ok(is_visible)
     }
 
     #[inline]

@@ -6,6 +6,7 @@ mod range_scan;
 mod raw_model;
 mod raw_reads;
 mod raw_support;
+mod runs;
 mod scan_cost;
 mod shared_locks;
 mod txn_codec;

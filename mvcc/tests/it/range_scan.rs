@@ -1,14 +1,16 @@
-//! `RangeScan` and `Scan` against point gets, over random histories, locks, ranges, step sizes and cache misses.
+//! `RangeScan` and `Scan` against point gets, over random histories, locks, ranges, runs, step sizes and cache misses.
 
 use std::collections::BTreeSet;
 
 use base::Prng;
 use bytes::Bytes;
+use mvcc::runs::RunKind;
 use mvcc::txn::{Isolation, Lock, LockKind, Pairs, RangeScan, ReadOptions, Reader, ScanRange, TimeStamp, TxnError};
 use mvcc::txn::{Scan, ScanRequest, WriteKind, WriteRecord, get, key};
 use mvcc::{Cf, Cursors, Modify, ReadError, raw::Step};
 use proto::kvrpcpb::KvPair;
 
+use crate::raw_support::View;
 use crate::txn_support::Region;
 
 /// All timestamps of a history are below this.
@@ -70,6 +72,14 @@ pub(crate) fn random_region(prng: &mut Prng) -> (Region, BTreeSet<Bytes>) {
     (region, keys)
 }
 
+fn view_with_runs(prng: &mut Prng, region: &Region) -> View {
+    let bound = |prng: &mut Prng| {
+        let encoded = key::encode(&random_key(prng));
+        if prng.one_in(2) { encoded } else { key::after(&encoded).into() }
+    };
+    region.view().with_random_runs(prng, RunKind::Txn, bound)
+}
+
 fn random_options(prng: &mut Prng) -> ReadOptions {
     use Isolation::{ReadCommitted, ReadCommittedCheckTs, Snapshot};
     let isolation = pick(prng, &[Snapshot, Snapshot, Snapshot, ReadCommitted, ReadCommittedCheckTs]);
@@ -100,7 +110,7 @@ fn listed(pairs: &Pairs) -> Vec<(Bytes, Bytes)> {
 
 /// Runs one random scan. Returns `RangeScan::is_latest`, or `None` if a lock or a conflict ends the scan.
 fn check_scan(prng: &mut Prng, region: &Region, keys: &BTreeSet<Bytes>, seed: u64) -> Option<bool> {
-    let (view, options, ranges) = (region.view(), random_options(prng), random_ranges(prng));
+    let (view, options, ranges) = (view_with_runs(prng, region), random_options(prng), random_ranges(prng));
     let (reverse, key_only) = (prng.one_in(2), prng.one_in(4));
     let is_inside = |key: &&Bytes| ranges.iter().any(|range| base::keys::contains(&range.start, &range.end, key));
     let mut keys: Vec<&Bytes> = keys.iter().filter(is_inside).collect();
@@ -152,7 +162,7 @@ fn check_scan(prng: &mut Prng, region: &Region, keys: &BTreeSet<Bytes>, seed: u6
 #[test]
 fn range_scans_match_point_gets() {
     let mut outcomes = Vec::new();
-    for seed in 0..400 {
+    for seed in 0..1000 {
         let prng = &mut Prng::new(seed);
         let (region, keys) = random_region(prng);
         outcomes.extend((0..8).map(|_| check_scan(prng, &region, &keys, seed)));
@@ -196,7 +206,7 @@ fn scan_by_gets(
 
 /// Runs a scan in steps of random length that mostly keep their cursors. Any read may miss the cache.
 fn scan_in_steps(prng: &mut Prng, region: &Region, mut scan: Scan) -> Result<Vec<KvPair>, TxnError> {
-    let (view, mut cursors) = (region.view(), Cursors::default());
+    let (view, mut cursors) = (view_with_runs(prng, region), Cursors::default());
     let cold = view.cold(prng.fork(), pick(prng, &[3, 10, 50]));
     for _ in 0..1000 {
         let entries = pick(prng, &[1, 2, 3, 20, 1000]);
@@ -213,7 +223,7 @@ fn scan_in_steps(prng: &mut Prng, region: &Region, mut scan: Scan) -> Result<Vec
 #[test]
 fn scans_with_kept_cursors_match_point_gets() {
     let (mut values, mut locks, mut conflicts) = (0, 0, 0);
-    for seed in 0..400 {
+    for seed in 0..1000 {
         let prng = &mut Prng::new(seed);
         let (region, keys) = random_region(prng);
         for _ in 0..12 {

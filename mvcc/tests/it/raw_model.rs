@@ -4,6 +4,7 @@ use crate::raw_support::{RawModel, View, decoded, reader};
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, ScanOptions, ScanState, Step, get};
+use mvcc::runs::RunKind;
 use mvcc::{Cf, Cursors, ReadError};
 
 const SEEDS: u64 = 300;
@@ -97,6 +98,7 @@ fn reads_match_model_in_every_format() {
             let (low, high) = if high.is_empty() || low <= high { (low, high) } else { (high, low) };
             let range = RawRange { start: start.clone().into(), end: end.clone().into() };
             let region = (mode.prefix(&low), if high.is_empty() { Vec::new() } else { mode.prefix(&high) });
+            let view = view.with_random_runs(&mut prng, RunKind::Raw, |prng| key(prng).into());
             let pairs = scan_in_steps(&mut prng, &view, mode, options, &range, (&region.0, &region.1));
             let from = start.max(low);
             let to = match (end.is_empty(), high.is_empty()) {

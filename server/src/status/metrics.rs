@@ -23,6 +23,7 @@ base::metrics! {
     const SHARD("basalt_shard_", ["core", "shard"]) = |shard: Shard| {
         Gauge regions "Regions on the shard." = shard.regions() as u64;
         Gauge lock_memory_bytes "Bytes of in-memory locks." = shard::locks::lock_memory_bytes(shard) as u64;
+        Gauge range_cache_bytes "Bytes in the range cache, which count against the block cache." = shard.range_cache_bytes();
         Gauge row_bytes "Bytes in the row cache." = shard.row_bytes();
         Gauge entry_cache_bytes "Bytes in the Raft entry cache." = shard::raft::entry_cache_bytes(shard) as u64;
         Gauge memtable_bytes "Bytes in memtables." = shard.ctx.engine.memtable_bytes();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mvcc::{Cf, ReadError};
 
 use super::lock_index::LockIndex;
-use super::rocks::RocksEngine;
+use super::rocks::{CacheReservation, RocksEngine};
 use super::sim::SimEngine;
 use super::{
     CorruptionReports, DiskBudget, EncodedBatch, EngineError, EngineHook, EngineSnapshot, EngineStats, EntryVisitor,
@@ -273,6 +273,14 @@ impl Engine {
     /// Returns the GC state that the compaction filter of the write CF uses.
     pub fn gc_context(&self) -> Arc<GcContext> {
         dispatch!(self, engine => engine.gc_context())
+    }
+
+    /// Returns an empty reservation in the block cache. Only RocksDB has one.
+    pub fn cache_reservation(&self) -> CacheReservation {
+        match self {
+            Engine::Rocks(engine) => engine.cache_reservation(),
+            Engine::Sim(_) | Engine::Hooked(_) => CacheReservation::default(),
+        }
     }
 
     /// Returns the compaction filter for expired raw values, if TTL is configured.

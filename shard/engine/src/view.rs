@@ -1,7 +1,10 @@
 //! A region's view of an engine snapshot: keys have no `z` prefix and are limited to the region's range.
 
+use std::sync::Arc;
+
 use base::keys;
 use bytes::Bytes;
+use mvcc::runs::RunView;
 use mvcc::{Cf, Cursor, ReadError, ReadView};
 
 use super::{EngineIter, EngineSnapshot, Tier};
@@ -23,13 +26,14 @@ pub struct RegionView {
     start: Bytes,
     end: Bytes,
     fill_cache: bool,
+    runs: Option<Arc<RunView>>,
 }
 
 impl RegionView {
     /// Creates a view of the region `[start, end)`; an empty `end` is unbounded. Cursors stop at these bounds, but the
     /// caller of `get` must check the key.
     pub fn new(snapshot: EngineSnapshot, tier: Tier, start: Bytes, end: Bytes) -> RegionView {
-        RegionView { snapshot, tier, start, end, fill_cache: true }
+        RegionView { snapshot, tier, start, end, fill_cache: true, runs: None }
     }
 
     /// Changes the read tier.
@@ -40,6 +44,11 @@ impl RegionView {
     /// Sets whether cursors add the blocks that they read from disk to the block cache. Default true.
     pub fn fill_cache(self, fill_cache: bool) -> RegionView {
         RegionView { fill_cache, ..self }
+    }
+
+    /// Lets scans read `runs`, which must agree with the snapshot.
+    pub fn with_runs(self, runs: Option<Arc<RunView>>) -> RegionView {
+        RegionView { runs, ..self }
     }
 
     /// Returns the read tier.
@@ -125,6 +134,10 @@ impl ReadView for RegionView {
         }
         let iter = with_data_key(encoded, |key| Ok(self.snapshot.versions(key, self.tier, self.fill_cache)))?;
         Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned })
+    }
+
+    fn runs(&self) -> Option<&RunView> {
+        self.runs.as_deref()
     }
 }
 

@@ -24,6 +24,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
     let lock_index = LockIndexLoader::new();
     while !shard.run_state.is_closing() {
         lock_index.start_if_due(&shard);
+        crate::read::cached_runs::evict_idle_runs(&shard);
         let engine = shard.ctx.engine.clone();
         let poll = move || {
             let stats = engine.stats();

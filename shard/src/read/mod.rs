@@ -1,11 +1,13 @@
-//! Reads that need a lease, a read index or a safe timestamp.
+//! Reads that need a lease, a read index or a safe timestamp, and the loads of the range cache.
 
+pub(crate) mod cached_runs;
 pub(crate) mod hibernating;
 pub(crate) mod read_index;
 pub(crate) mod replica;
 pub(crate) mod safe_ts;
 mod tap;
 
+pub use cached_runs::{attach_runs, record_run_usage};
 pub use hibernating::{
     HibernatingLeader, Leaders, ScannedLock, awake_leaders, hibernating_leader, is_awake, leaders, set_lock_free,
 };

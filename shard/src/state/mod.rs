@@ -16,6 +16,7 @@ pub(crate) mod load_tracker;
 pub(crate) mod peer_table;
 pub(crate) mod plan_registry;
 pub(crate) mod propose;
+pub(crate) mod range_cache;
 pub(crate) mod range_plan;
 pub(crate) mod read_cache;
 pub(crate) mod recent_reads;

@@ -22,6 +22,8 @@ pub(crate) enum Purpose {
     Migration,
     Backup,
     SnapshotSend,
+    /// The range cache: a load, and then its runs.
+    Cache,
 }
 
 /// A change of a key range that can void the plans for it.
@@ -104,6 +106,8 @@ pub(crate) struct RunningChange {
 pub(crate) struct PlanRegistry {
     plans: RefCell<Vec<Weak<PlanState>>>,
     changes: RefCell<Vec<Weak<RunningChange>>>,
+    /// The changes that the range cache has yet to learn. Its runs are too many to keep a plan each.
+    voided: RefCell<Vec<(RangeChange, Bytes, Bytes)>>,
 }
 
 impl PlanRegistry {
@@ -144,7 +148,15 @@ impl PlanRegistry {
         plans.iter().filter_map(Weak::upgrade).any(|plan| plan.region.id == region.0 && is_wanted(plan.purpose))
     }
 
-    fn void_range(&self, change: RangeChange, start: &[u8], end: &[u8]) {
+    /// Returns the changes since the last call that void a plan for [`Purpose::Cache`], with their ranges.
+    pub(super) fn take_voided(&self) -> Vec<(RangeChange, Bytes, Bytes)> {
+        self.voided.take()
+    }
+
+    fn void_range(&self, change: RangeChange, start: &Bytes, end: &Bytes) {
+        if change.voids(Purpose::Cache) {
+            self.voided.borrow_mut().push((change, start.clone(), end.clone()));
+        }
         self.plans.borrow_mut().retain(|plan| {
             let Some(plan) = plan.upgrade() else { return false };
             if change.voids(plan.purpose) && overlaps(&plan.region, start, end) && plan.voided_by.set(change).is_ok() {

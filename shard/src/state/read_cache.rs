@@ -1,15 +1,19 @@
-//! The engine snapshot and the rows that a shard's reads share.
+//! The engine snapshot, the rows and the ranges that a shard's reads share.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Ref, RefCell, RefMut};
 use std::sync::Arc;
 
 use base::ShardId;
 use bytes::Bytes;
 use engine::{EncodedBatch, Engine, EngineSnapshot, GcContext, SharedSnapshot, WriteError, WriteMode};
+use executor::Class;
+use mvcc::runs::RunView;
 use mvcc::txn::TimeStamp;
 use proto::metapb;
 
 use crate::context::ShardContext;
+use crate::state::plan_registry::{PlanRegistry, RangeChange};
+use crate::state::range_cache::{RangeCache, written_ranges};
 use crate::state::row_cache::{KeyKind, Row, RowCache};
 use crate::types::{InjectedBug, add};
 
@@ -36,18 +40,22 @@ pub struct RegionRead {
     pub fills_cache: bool,
     /// Whether the read should pass its keys to [`Shard::sample_read`](crate::Shard::sample_read).
     pub is_sampled: bool,
+    /// The runs of the range cache that agree with the snapshot, if a scan has asked for them.
+    pub runs: Option<Arc<RunView>>,
 }
 
-/// The state that a shard's reads share: the row cache and the last engine snapshot.
+/// The state that a shard's reads share: the row cache, the range cache and the last engine snapshot.
 pub(crate) struct ReadCache {
     rows: RefCell<RowCache>,
+    ranges: RefCell<RangeCache>,
     snapshot: RefCell<Option<SharedSnapshot>>,
 }
 
 impl ReadCache {
     pub(crate) fn new(ctx: &ShardContext) -> ReadCache {
         let rows = RowCache::new(ctx.config.row_cache_bytes, ctx.config.versioned_raw_keys, ctx.seed);
-        ReadCache { rows: rows.into(), snapshot: RefCell::default() }
+        let ranges = RangeCache::new(ctx.config.range_cache).into();
+        ReadCache { rows: rows.into(), ranges, snapshot: RefCell::default() }
     }
 
     /// Returns a current engine snapshot. Reads with no write between them share one, because each new snapshot takes
@@ -73,6 +81,23 @@ impl ReadCache {
         self.rows.borrow()
     }
 
+    /// Returns the range cache, without the runs that changes of their ranges have voided.
+    pub(crate) fn ranges(&self, ctx: &ShardContext, plans: &PlanRegistry) -> RefMut<'_, RangeCache> {
+        let mut ranges = self.ranges.borrow_mut();
+        for (change, start, end) in plans.take_voided() {
+            let is_ignored = match change {
+                RangeChange::Peer => ctx.config.is_injected(InjectedBug::RangeCacheOutlivesPeer),
+                RangeChange::Import => ctx.config.is_injected(InjectedBug::RangeCacheOutlivesImport),
+                RangeChange::Destruction => ctx.config.is_injected(InjectedBug::RangeCacheOutlivesDestruction),
+                _ => false,
+            };
+            if !is_ignored {
+                ranges.drop_range(&start, &end);
+            }
+        }
+        ranges
+    }
+
     /// Caches a row. A nearly full cache admits only a sample, which keeps one-off reads cheap and still admits hot
     /// keys soon.
     pub(crate) fn admit(&self, ctx: &ShardContext, read: &RegionRead, kind: KeyKind, key: &[u8], row: &Row<&[u8]>) {
@@ -96,15 +121,31 @@ impl ReadCache {
         keys.iter().try_fold(TimeStamp::ZERO, |newest, key| Some(newest.max(rows.newest_ts(sequence, key)?)))
     }
 
-    /// Writes `batch` without blocking, and invalidates its rows. Every engine write from a core must use this.
+    /// Writes `batch` without blocking, and invalidates its rows and runs. Every engine write from a core must use this.
     pub(crate) fn write_through(&self, ctx: &ShardContext, batch: EncodedBatch) -> Result<(), WriteError> {
         let count = batch.count() as u64;
         let mut rows = self.rows.borrow_mut();
         if !ctx.config.is_injected(InjectedBug::StaleRowCache) {
             rows.invalidate(&batch);
         }
+        if !ctx.config.is_injected(InjectedBug::RangeCacheIgnoresWrites) {
+            self.ranges.borrow_mut().invalidate(&batch);
+        }
         ctx.engine.write(batch, WriteMode::Core)?;
         rows.advance(count, ctx.engine.last_sequence());
         Ok(())
+    }
+
+    /// Writes `batch` on the blocking pool, and invalidates its runs. The row cache notices the write by itself.
+    pub(crate) async fn write_in_pool(&self, ctx: &ShardContext, batch: EncodedBatch) -> Result<(), WriteError> {
+        self.ranges.borrow_mut().begin_pool_write();
+        let engine = ctx.engine.clone();
+        let write = move || (written_ranges(&batch), engine.write(batch, WriteMode::Blocking));
+        let (mut changed, written) = executor::blocking(Class::Raft, write).await;
+        if ctx.config.is_injected(InjectedBug::RangeCacheIgnoresPoolWrites) {
+            changed.clear();
+        }
+        self.ranges.borrow_mut().end_pool_write(&changed);
+        written
     }
 }

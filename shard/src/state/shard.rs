@@ -3,15 +3,14 @@
 //! Proposals go through the inbox to the Raft loop. Reads bypass the loop: they check the peer's state and take an
 //! engine snapshot.
 
-use std::cell::Ref;
+use std::cell::{Ref, RefMut};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{Instant, RegionId};
 use bytes::Bytes;
-use engine::{EncodedBatch, WriteError, WriteMode};
-use executor::Class;
+use engine::{EncodedBatch, WriteError};
 use futures_channel::oneshot;
 use mvcc::Modify;
 use mvcc::txn::TimeStamp;
@@ -31,6 +30,7 @@ use crate::state::latches::Latches;
 use crate::state::load_tracker::{LoadTracker, Sample};
 use crate::state::peer_table::PeerTable;
 use crate::state::propose::{WriteOptions, start_write};
+use crate::state::range_cache::RangeCache;
 use crate::state::read_cache::{ReadCache, RegionRead};
 use crate::state::region_watch::RegionWatchers;
 use crate::state::row_cache::{KeyKind, Row};
@@ -112,6 +112,7 @@ impl Shard {
             last_flashback_ts: peer.proposals.last_flashback_ts,
             fills_cache: !context.not_fill_cache,
             is_sampled: peer.activity.load.count_read(),
+            runs: None,
         }
     }
 
@@ -180,6 +181,15 @@ impl Shard {
     /// Returns the memory that the row cache uses.
     pub fn row_bytes(&self) -> u64 {
         self.read_cache.rows().bytes()
+    }
+
+    /// Returns the memory that the range cache uses.
+    pub fn range_cache_bytes(&self) -> u64 {
+        self.range_cache().bytes()
+    }
+
+    pub(crate) fn range_cache(&self) -> RefMut<'_, RangeCache> {
+        self.read_cache.ranges(&self.ctx, &self.peers.plans)
     }
 
     /// Returns the cached row of `key` if it is valid for the snapshot of `read`.
@@ -371,8 +381,7 @@ impl Shard {
         loop {
             let written = if is_large {
                 // A large entry would block the core, so it is written on the blocking pool.
-                let engine = self.ctx.engine.clone();
-                executor::blocking(Class::Raft, move || engine.write(batch, WriteMode::Blocking)).await
+                self.read_cache.write_in_pool(&self.ctx, batch).await
             } else {
                 self.read_cache.write_through(&self.ctx, batch)
             };

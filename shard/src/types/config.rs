@@ -10,6 +10,7 @@ use crate::staging::ImportConfig;
 use crate::types::compare_config::CompareConfig;
 use crate::types::injected_bug::InjectedBug;
 use crate::types::load::LoadSplitConfig;
+use crate::types::range_cache_config::RangeCacheConfig;
 
 /// The configuration of a shard.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
@@ -144,6 +145,8 @@ pub struct ShardConfig {
     /// This shard's part of the node's row cache, in bytes (`basalt.row-cache`); 0 disables it.
     #[default(8 << 20)]
     pub row_cache_bytes: u64,
+    /// The cache of ranges that are scanned again.
+    pub range_cache: RangeCacheConfig,
     /// Whether to carry out PD's merge operators.
     #[default(true)]
     pub merges: bool,

@@ -249,6 +249,18 @@ pub enum InjectedBug {
     RangeDeleteWithoutFence,
     /// A leader transfer is dropped if no response has followed the last quorum check.
     QuorumCheckDropsTransfer,
+    /// Writes from the core drop no runs of the range cache.
+    RangeCacheIgnoresWrites,
+    /// Large writes, which the blocking pool makes, drop no runs of the range cache.
+    RangeCacheIgnoresPoolWrites,
+    /// The range cache keeps a run whose range was written to while it was loaded.
+    RangeCacheKeepsRacedLoad,
+    /// The runs of the range cache outlive the replacement or removal of their peer.
+    RangeCacheOutlivesPeer,
+    /// The runs of the range cache outlive an import.
+    RangeCacheOutlivesImport,
+    /// The runs of the range cache outlive `UnsafeDestroyRange`.
+    RangeCacheOutlivesDestruction,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

@@ -26,6 +26,8 @@ base::metrics! {
         Counter move_written_bytes_total "Bytes of keys and values that incoming migrations have written.";
         Counter merges_total "Merges committed.";
         Counter merge_rollbacks_total "Merges rolled back.";
+        Counter range_cache_loaded_bytes_total "Bytes that were loaded into the range cache.";
+        Counter range_cache_rows_total "Rows that scans read from the range cache.";
         Counter row_hits_total "Point reads served from the row cache.";
         Counter row_misses_total "Point reads that missed the row cache and found their key in the engine.";
         Counter ingests_total "Snapshots installed, from SSTs or from inline data.";

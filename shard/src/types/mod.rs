@@ -11,6 +11,7 @@ pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod operator;
 pub(crate) mod outgoing;
+pub(crate) mod range_cache_config;
 pub(crate) mod range_deletes;
 pub(crate) mod range_index;
 pub(crate) mod ready;
@@ -29,6 +30,7 @@ pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfi
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
 pub(crate) use outgoing::{Outgoing, encode_frame, is_append};
+pub(crate) use range_cache_config::RangeCacheConfig;
 pub(crate) use range_index::RangeIndex;
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch, Unlogged, Unwritten};
 pub(crate) use records::{

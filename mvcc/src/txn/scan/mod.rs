@@ -13,6 +13,7 @@ use self::results::Results;
 use super::read::LockAction;
 use super::span::{Span, SpanLimit};
 use super::{Isolation, KeyLocks, ReadOptions, Reader, Stats, TxnError, key};
+use crate::runs::RunUsage;
 use crate::step::Step;
 use crate::{Cf, Cursor, Cursors, EncodedPairs, ReadError, ReadView};
 
@@ -44,6 +45,7 @@ pub struct Scan {
     done: bool,
     results: Results,
     stats: Stats,
+    run_usage: RunUsage,
 }
 
 impl Scan {
@@ -52,7 +54,7 @@ impl Scan {
         let (lower, upper) = clip(&request.start, &request.end, region_start, region_end);
         let done = request.limit == 0 || (!upper.is_empty() && lower >= upper);
         let results = Results::new(request.limit, request.sample_step);
-        Scan { request, options, lower, upper, done, results, stats: Stats::default() }
+        Scan { request, options, lower, upper, done, results, stats: Stats::default(), run_usage: RunUsage::default() }
     }
 
     /// Returns the remaining encoded range, which the caller checks against `MemoryLocks` for writes in flight.
@@ -97,7 +99,7 @@ impl Scan {
         let ScanRequest { reverse, key_only, .. } = self.request;
         let limit = SpanLimit::new(&self.results, self.results.pairs.remaining(), entries);
         let mut span = Span::new(reader, &self.options, key_only, limit, &mut self.results);
-        let last = span.read(&mut open, (&self.lower, &self.upper), reverse);
+        let last = span.read(&mut open, &mut self.run_usage, (&self.lower, &self.upper), reverse);
         // The bound between the span and the rest of the range, if there is a rest.
         let cut = last.map(|last| last.map(|last| if reverse { last } else { key::after(&last) }));
         let checked = cut.and_then(|cut| Ok((self.meets_lock(reader, cut.as_deref(), limit)?, cut)));
@@ -153,6 +155,11 @@ impl Scan {
     /// Returns the statistics so far.
     pub fn stats(&self) -> Stats {
         Stats { bytes: self.results.pairs.bytes(), ..self.stats }
+    }
+
+    /// Returns the scan's use of cached runs so far.
+    pub fn run_usage(&self) -> &RunUsage {
+        &self.run_usage
     }
 
     /// Returns the results in scan order.

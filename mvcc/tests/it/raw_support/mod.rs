@@ -8,6 +8,7 @@ use std::rc::Rc;
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step};
+use mvcc::runs::{LoadLimits, RunKind, RunView, Runs, load};
 use mvcc::{Cf, Cursor, EncodedPairs, ReadError, ReadView};
 
 /// The entries of each CF, and optional fault injection.
@@ -16,6 +17,7 @@ pub struct View {
     cfs: [Rc<BTreeMap<Bytes, Bytes>>; 4],
     faults: Option<Rc<Faults>>,
     reads: Rc<Cell<u64>>,
+    runs: Option<RunView>,
 }
 
 struct Faults {
@@ -38,6 +40,27 @@ impl View {
     /// Returns a view of the same data on which one in `one_in` reads fails with `NotCached`.
     pub fn cold(&self, prng: Prng, one_in: u64) -> View {
         View { faults: Some(Rc::new(Faults { prng: RefCell::new(prng), one_in })), ..self.clone() }
+    }
+
+    /// Returns a view of the same data whose scans read `runs`.
+    pub fn with_runs(&self, runs: Runs) -> View {
+        View { runs: Some(RunView { runs, now: 0, miss_entries_min: 0 }), ..self.clone() }
+    }
+
+    /// Returns a view of the same data, mostly with runs that start at random `bounds`, and with gaps between them.
+    pub fn with_random_runs(&self, prng: &mut Prng, kind: RunKind, bounds: impl Fn(&mut Prng) -> Bytes) -> View {
+        let mut runs = Runs::default();
+        for _ in 0..prng.below(6) {
+            let start = if prng.one_in(4) { Bytes::new() } else { bounds(prng) };
+            let Some((lower, upper)) = runs.first_gap(&start, b"") else { continue };
+            let run_bytes = [1, 40, 200, 20_000][prng.below(4) as usize];
+            let limits = LoadLimits { run_bytes, until: b"", bytes_min: 0, bytes_max: run_bytes << prng.below(6) };
+            load(self, kind, (&lower, &upper), limits, 0).into_iter().for_each(|run| runs.insert(run));
+            if prng.one_in(3) {
+                runs.take_at(&bounds(prng));
+            }
+        }
+        if prng.one_in(4) { self.clone() } else { self.with_runs(runs) }
     }
 
     /// Returns the number of seeks, steps and gets so far.
@@ -67,6 +90,10 @@ impl ReadView for View {
         let in_bounds = self.cfs[cf.index()].iter().filter(|(key, _)| inside(key));
         let entries = in_bounds.map(|(key, value)| (key.clone(), value.clone())).collect();
         Ok(MapCursor { view: self.clone(), entries, position: Position::Fresh })
+    }
+
+    fn runs(&self) -> Option<&RunView> {
+        self.runs.as_ref()
     }
 }
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
+use mvcc::runs::RunKind;
 use mvcc::{Cf, EncodedPairs, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 
@@ -31,6 +32,25 @@ impl Request {
         let read = shard::read::replica_read(&shard, context).await?;
         self.tracker.record_snapshot();
         Ok((shard, read))
+    }
+
+    /// Like [`raw_snapshot`](Self::raw_snapshot), with the runs of the range cache.
+    async fn scan_snapshot(
+        &mut self,
+        context: &Context,
+        reader: RawReader,
+    ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
+        let (shard, mut read) = self.raw_snapshot(context).await?;
+        if reader.can_use_runs() {
+            self.attach_runs(&mut read, RunKind::Raw);
+        }
+        Ok((shard, read))
+    }
+
+    async fn scan_pairs(&mut self, read: &RegionRead, scan: ScanState, before: u64) -> Outcome<EncodedPairs> {
+        let scan = self.run_scan(read, scan, before).await?;
+        self.record_run_usage(read, RunKind::Raw, scan.run_usage());
+        Ok(scan.into_pairs())
     }
 
     fn record_read(&mut self, shard: &Shard, read: &RegionRead, keys: u64, bytes: u64) {
@@ -169,11 +189,11 @@ impl Request {
         self.check_range(&range.start, &range.end)?;
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.limit as usize };
-        let (shard, read) = self.raw_snapshot(&context).await?;
+        let (shard, read) = self.scan_snapshot(&context, reader).await?;
         self.check_reverse_start(&read, options, &range)?;
         self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
-        let pairs = self.run_scan(&read, scan, 0).await?.into_pairs();
+        let pairs = self.scan_pairs(&read, scan, 0).await?;
         self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
         Ok(pairs.into())
     }
@@ -211,7 +231,7 @@ impl Request {
         .await?;
         let options =
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.each_limit as usize };
-        let (shard, read) = self.raw_snapshot(&context).await?;
+        let (shard, read) = self.scan_snapshot(&context, reader).await?;
         let mut all = EncodedPairs::default();
         for (index, range) in ranges.iter().enumerate() {
             if index > 0 && index % RANGES_PER_SLICE == 0 {
@@ -220,7 +240,7 @@ impl Request {
             self.check_reverse_start(&read, options, range)?;
             self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
-            let pairs = self.run_scan(&read, scan, all.bytes()).await?.into_pairs();
+            let pairs = self.scan_pairs(&read, scan, all.bytes()).await?;
             self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
             let cost = all.append_cost(&pairs);
             let append = move || {

@@ -201,4 +201,5 @@ pub(crate) async fn start_repair_on(host: &shard::CoreHost, region: RegionId) ->
 
 pub(crate) fn region_view(read: &RegionRead, tier: Tier) -> RegionView {
     RegionView::new(read.snapshot.clone(), tier, read.region.start_key.clone(), read.region.end_key.clone())
+        .with_runs(read.runs.clone())
 }

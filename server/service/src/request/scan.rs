@@ -2,8 +2,10 @@
 
 use std::rc::Rc;
 
+use base::RegionId;
 use executor::Class;
 use mvcc::raw::{ScanState, Step};
+use mvcc::runs::{RunKind, RunUsage};
 use mvcc::txn::command::{Flashback, StartTsSearch};
 use mvcc::txn::{LockScan, Scan, TimeStamp, TxnError};
 use mvcc::{ReadError, ReadView};
@@ -36,6 +38,22 @@ const SHORT_SCAN_SLICES: usize = 16;
 const SHORT_SCAN_BYTES: u64 = 1 << 20;
 
 impl Request {
+    /// Lets the scans of `read` use the range cache. Call it right after taking the snapshot.
+    pub(crate) fn attach_runs(&self, read: &mut RegionRead, kind: RunKind) {
+        if let Ok(shard) = self.service.host.local(RegionId(read.region.id)) {
+            shard::read::attach_runs(&shard, read, kind);
+        }
+    }
+
+    /// Tells the range cache what a scan of `read` has found in it, and what it has missed.
+    pub(crate) fn record_run_usage(&self, read: &RegionRead, kind: RunKind, usage: &RunUsage) {
+        if (usage.rows > 0 || !usage.misses.is_empty())
+            && let Ok(shard) = self.service.host.local(RegionId(read.region.id))
+        {
+            shard::read::record_run_usage(&shard, read, kind, usage);
+        }
+    }
+
     /// Runs `scan` to completion: on the core while it is short and in memory, otherwise in the blocking pool.
     ///
     /// `before` is the size of the results that earlier scans of the same request have collected.

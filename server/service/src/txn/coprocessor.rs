@@ -6,6 +6,7 @@ use bytes::Bytes;
 use coprocessor::Task;
 use executor::{Class, PoolDrop};
 use mvcc::raw::Step;
+use mvcc::runs::RunKind;
 use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
 use mvcc::{Cursors, ReadError};
 use proto::coprocessor as cop;
@@ -43,11 +44,15 @@ impl Request {
                 |range: &cop::KeyRange| kv::KeyRange { start_key: range.start.clone(), end_key: range.end.clone() };
             super::replica_read::ranges_to_check(message.ranges.iter().map(range))
         };
-        let read = if message.tp == coprocessor::CHECKSUM && !context.stale_read && !context.replica_read {
+        let mut read = if message.tp == coprocessor::CHECKSUM && !context.stale_read && !context.replica_read {
             self.checksum_snapshot(context, options.ts).await?
         } else {
             self.snapshot_at(context, &options, ranges).await?
         };
+        // A checksum must describe the stored data, and ANALYZE reads a range once.
+        if message.tp == coprocessor::DAG {
+            self.attach_runs(&mut read, RunKind::Txn);
+        }
         self.service.metrics.tikv().observe_coprocessor_wait(message.tp, executor::now().since(self.tracker.arrived));
         let (lower, upper) = encode_range(&start, &end);
         check_covers(&read, &lower, &upper)?;
@@ -117,6 +122,7 @@ impl Request {
             self.tracker.entries_visited += stats.entries_visited;
             self.record_visited(context, stats.entries_visited, rows);
             self.record_keys_read(context, rows, stats.bytes);
+            self.record_run_usage(read, RunKind::Txn, part.run_usage());
             bytes += part.bytes();
         }
         self.reserve_result(bytes)?;

@@ -3,6 +3,7 @@
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::ReadError;
+use mvcc::runs::RunKind;
 use mvcc::txn::command::{StartTsSearch, mvcc_by_key};
 use mvcc::txn::{self, Isolation, LockFilter, LockScan, ReadOptions, Scan, ScanRequest, TimeStamp, TxnError, key};
 use proto::kvrpcpb as kv;
@@ -150,7 +151,8 @@ impl Request {
         self.check_txn_range(&context, &start, &end)?;
         let options = self.read_options(&context, message.version);
         let range = || vec![kv::KeyRange { start_key: start.clone(), end_key: end.clone() }];
-        let read = self.snapshot_at(&context, &options, range).await?;
+        let mut read = self.snapshot_at(&context, &options, range).await?;
+        self.attach_runs(&mut read, RunKind::Txn);
         self.sample_key(&read, || key::encode(if message.reverse { &end } else { &start }));
         let request = ScanRequest {
             start,
@@ -165,6 +167,7 @@ impl Request {
         self.service.concurrency.check_range(lower, upper, &options)?;
         let range = (lower.to_vec(), upper.to_vec());
         let scanner = self.run_scan(&read, TxnScanner { scan, error: None }, 0).await?;
+        self.record_run_usage(&read, RunKind::Txn, scanner.scan.run_usage());
         gc_horizon::check_read(&read, options.ts, [range])?;
         if let Some(error) = scanner.error {
             return Err(error.into());

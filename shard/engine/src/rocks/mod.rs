@@ -25,6 +25,7 @@ mod rate_limiter;
 mod recent;
 mod recompress;
 mod repair;
+mod reservation;
 mod spare;
 mod sst_handle;
 mod sst_reader;
@@ -57,6 +58,7 @@ use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
+pub use reservation::CacheReservation;
 pub use sst_handle::{limit_open_ssts, spare_descriptors};
 pub use sst_reader::SstReader;
 pub use sst_stream::{BackupCompression, SstStream};
@@ -103,6 +105,10 @@ struct Shared {
 }
 
 impl RocksEngine {
+    pub(crate) fn cache_reservation(&self) -> CacheReservation {
+        CacheReservation::new(&self.shared.opener.cache)
+    }
+
     /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
         let gc = Arc::new(GcContext::new(open::horizons(path, &options.encryption)?));

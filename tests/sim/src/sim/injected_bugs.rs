@@ -133,6 +133,11 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::ScanOmitsRangeDeletes => &[Tables, Operators, Outages, ChangeFeeds],
         InjectedBug::RangeDeleteWithoutFence => &[Tables, ChangeFeeds],
         InjectedBug::LogOmitsGaps => &[Tables, Imports, Backups, LogBackup],
+        InjectedBug::RangeCacheIgnoresWrites
+        | InjectedBug::RangeCacheIgnoresPoolWrites
+        | InjectedBug::RangeCacheKeepsRacedLoad => &[Raw, Transactions, Tables],
+        InjectedBug::RangeCacheOutlivesPeer => &[Raw, Tables, Operators, Cores, Outages],
+        InjectedBug::RangeCacheOutlivesImport | InjectedBug::RangeCacheOutlivesDestruction => &[Raw, Tables, Imports],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::VerdictIgnored => &[Raw, Operators, OddReplica],
         InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],

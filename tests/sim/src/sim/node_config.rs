@@ -36,6 +36,7 @@ pub(super) fn draw(seed: u64, plan: &Plan, gc_driver: Option<GcDriver>, prng: &m
         config.shard.wakeups_per_tick = draw_wakeups_per_tick(seed);
         config.shard.log_retention_bytes = draw_log_retention(seed) * config.shard.replay_cap_bytes;
     }
+    config.shard.range_cache = draw_range_cache(seed);
     // Advancing the resolved ts raises `max_ts`, which would hide the bugs that fault-free scenarios test for.
     config.shard.advance_ts_interval = if is_fault_free { Duration::ZERO } else { draw_ts_interval(seed, plan.txn) };
     if plan.only_fault == Some(Fault::RestartDuringPartition) {
@@ -156,6 +157,19 @@ fn draw_wakeups_per_tick(seed: u64) -> usize {
 /// Draws a row cache that holds no rows, a few, many or all.
 fn draw_row_cache_bytes(seed: u64) -> u64 {
     [0, 2 << 10, 64 << 10, 1 << 20][Prng::new(base::hash::fold(seed, 0x4095)).below(4) as usize]
+}
+
+/// Draws a range cache that holds no runs, a few or all. Each scan first compares them with the engine.
+fn draw_range_cache(seed: u64) -> shard::RangeCacheConfig {
+    let mut prng = Prng::new(base::hash::fold(seed, 0x4A26));
+    shard::RangeCacheConfig {
+        bytes_max: [0, 8 << 10, 1 << 20, 1 << 20][prng.below(4) as usize],
+        run_bytes: [64, 256, 2000][prng.below(3) as usize],
+        miss_entries_min: prng.below(3),
+        protected_secs: prng.below(3) as u32,
+        idle_secs: [5, 600][prng.below(2) as usize],
+        verifies: true,
+    }
 }
 
 /// Draws whether a migration copies a region's data before it freezes the peer: always, above a small size, or never.

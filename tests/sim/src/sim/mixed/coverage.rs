@@ -52,6 +52,7 @@ pub const RARE_STATES: &[&str] = &[
     "replica without the files of an import",
     "restore from a copy with missing files",
     "restore refused across a gap",
+    "scan of cached runs",
     "shard removed",
     "size estimated from a sample",
     "snapshot during a GC sweep",
@@ -71,6 +72,7 @@ pub const RARE_STATES: &[&str] = &[
     "work for a hibernating peer",
     "write blocked by a shared lock",
     "write during an incremental scan",
+    "write during the load of a run",
     "write throttled for a follower",
     "writes wait for the next round of a busy shard",
 ];

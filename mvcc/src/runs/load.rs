@@ -1,0 +1,205 @@
+//! Reads a range of the engine into runs.
+
+use base::{TimeStamp, keys};
+use bytes::Bytes;
+
+use super::{Rows, Run};
+use crate::txn::{ReadOptions, Reader, Sink, Span, SpanLimit, TxnError, key};
+use crate::view::PAST_VERSIONS;
+use crate::{Cf, Cursor, Cursors, ReadError, ReadView};
+
+/// A run with a longer pair holds no rows. Copying such a pair takes as long as finding it.
+const PAIR_BYTES_MAX: usize = 16 << 10;
+
+/// In the limits of a load, an entry counts as at least this many bytes, even if it gives no row.
+const ENTRY_BYTES: usize = 16;
+
+/// What a run holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunKind {
+    /// The entries of the default CF as they are stored, for raw keys without versions.
+    Raw,
+    /// Encoded transactional keys with their newest committed values.
+    Txn,
+}
+
+/// How much one [`load`] reads.
+#[derive(Clone, Copy, Debug)]
+pub struct LoadLimits<'a> {
+    /// The size of a run. The last one may be half as large again.
+    pub run_bytes: usize,
+    /// The load ends with the run that reaches this key. Empty means unbounded.
+    pub until: &'a [u8],
+    /// It goes on beyond `until` while it has read less than this.
+    pub bytes_min: usize,
+    /// It ends before `until` once it has read this much.
+    pub bytes_max: usize,
+}
+
+/// Returns adjacent runs that start at `lower`, and end at or before `upper`. `now` is their time of loading.
+///
+/// If the view fails, the last run has no rows and ends at `upper`. Scans then read the engine, and report the error.
+pub fn load(view: &impl ReadView, kind: RunKind, range: (&[u8], &[u8]), limits: LoadLimits<'_>, now: u32) -> Vec<Run> {
+    let (lower, upper) = range;
+    if kind == RunKind::Txn && !divides_keys(lower) {
+        return Vec::new();
+    }
+    let (mut drafts, mut cursors, mut total): (Vec<Draft>, _, _) = (Vec::new(), Cursors::default(), 0);
+    loop {
+        let start = drafts.last().map_or_else(|| Bytes::copy_from_slice(lower), |last| last.upper.clone());
+        let mut draft = Draft { lower: start, ..Draft::default() };
+        let end = draft.fill(view, kind, &mut cursors, upper, limits.run_bytes).unwrap_or_else(|_| {
+            draft.is_excluded = true;
+            None
+        });
+        let end = end.filter(|end| keys::ends_before(end, upper));
+        total += draft.work;
+        let is_done = end.as_ref().is_none_or(|end| {
+            total >= limits.bytes_max || (total >= limits.bytes_min && !keys::ends_before(end, limits.until))
+        });
+        draft.upper = end.map_or_else(|| Bytes::copy_from_slice(upper), Bytes::from);
+        match drafts.last_mut() {
+            // Otherwise each insertion into a full run would leave a run of one row.
+            Some(last) if draft.work < limits.run_bytes / 2 && !last.is_excluded && !draft.is_excluded => {
+                last.append(&draft)
+            }
+            _ => drafts.push(draft),
+        }
+        if is_done {
+            return drafts.into_iter().map(|draft| draft.finish(now)).collect();
+        }
+    }
+}
+
+/// Returns whether `run` has the rows that `view` has in its range, or that cannot be told. A raw entry for which
+/// `may_expire` returns true may be missing from the view.
+pub fn is_current(run: &Run, view: &impl ReadView, kind: RunKind, may_expire: impl Fn(&[u8]) -> bool) -> bool {
+    let Some((rows, valid_from)) = run.contents() else { return true };
+    let mut stored = Draft { lower: run.lower().clone(), ..Draft::default() };
+    if stored.fill(view, kind, &mut Cursors::default(), run.upper(), usize::MAX / 2).is_err() || stored.is_excluded {
+        return true;
+    }
+    let is_stored = |key: &[u8]| stored.rows.iter().any(|(stored_key, _)| stored_key == key);
+    let expected = rows.iter().filter(|(key, value)| kind == RunKind::Txn || !may_expire(value) || is_stored(key));
+    stored.valid_from <= valid_from && expected.eq(stored.rows.iter())
+}
+
+/// Returns whether `bound` cannot lie among the versions of a transactional key, as that of a raw split can.
+fn divides_keys(bound: &[u8]) -> bool {
+    let is_key = |bound: &[u8]| key::decode_to_vec(bound).is_ok();
+    bound.is_empty() || is_key(bound) || bound.strip_suffix(&PAST_VERSIONS).is_some_and(is_key)
+}
+
+/// A run that is being read.
+#[derive(Default)]
+struct Draft {
+    lower: Bytes,
+    upper: Bytes,
+    rows: Rows,
+    valid_from: TimeStamp,
+    /// The range cannot be cached.
+    is_excluded: bool,
+    /// The bytes read, including those that `rows` lacks.
+    work: usize,
+}
+
+impl Draft {
+    /// Reads about `bytes`. Returns the bound that it has reached, or `None` at `upper`.
+    fn fill<V: ReadView>(
+        &mut self,
+        view: &V,
+        kind: RunKind,
+        cursors: &mut Cursors<V::Cursor>,
+        upper: &[u8],
+        bytes: usize,
+    ) -> Result<Option<Vec<u8>>, TxnError> {
+        let mut reached = self.lower.to_vec();
+        loop {
+            let has_rest = match kind {
+                RunKind::Raw => self.read_raw(view, cursors, &mut reached, upper)?,
+                RunKind::Txn => self.read_txn(view, cursors, &mut reached, upper, bytes - self.work)?,
+            };
+            if !has_rest || self.work >= bytes {
+                return Ok(has_rest.then_some(reached));
+            }
+        }
+    }
+
+    /// Reads one entry, and advances `reached`. Returns false at `upper`.
+    fn read_raw<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut Cursors<V::Cursor>,
+        reached: &mut Vec<u8>,
+        upper: &[u8],
+    ) -> Result<bool, ReadError> {
+        let cursor = match &mut cursors.entries {
+            Some(cursor) => cursor,
+            closed => closed.insert(view.cursor(Cf::Default, reached, upper)?),
+        };
+        let visited = cursor.next_with(|key, stored| {
+            key.clone_into(reached);
+            reached.push(0);
+            self.work += ENTRY_BYTES;
+            self.add(key, stored);
+        })?;
+        Ok(visited.is_some())
+    }
+
+    /// Reads one span of about `bytes`, and advances `reached`. Returns false at `upper`.
+    fn read_txn<V: ReadView>(
+        &mut self,
+        view: &V,
+        cursors: &mut Cursors<V::Cursor>,
+        reached: &mut Vec<u8>,
+        upper: &[u8],
+        bytes: usize,
+    ) -> Result<bool, TxnError> {
+        let (reader, options) = (Reader::new(view), ReadOptions { ts: TimeStamp::MAX, ..ReadOptions::default() });
+        let limit = SpanLimit::of_bytes(self, bytes, (bytes / ENTRY_BYTES) as u64);
+        let mut span = Span::new(&reader, &options, false, limit, self);
+        let last = span.read_engine(cursors, (reached, upper), false)?;
+        // At the highest timestamp, only a GC fence makes the result depend on the timestamp.
+        let (has_fence, newest_ts) = (span.met_newer_version(), span.newest_ts());
+        self.is_excluded |= has_fence;
+        self.valid_from = self.valid_from.max(newest_ts);
+        self.work += reader.stats().entries_visited as usize * ENTRY_BYTES;
+        let Some(last) = last else { return Ok(false) };
+        // A run must not end among the versions of a malformed key.
+        key::decode_to_vec(&last)?;
+        *reached = key::after(&last);
+        Ok(keys::ends_before(reached, upper))
+    }
+
+    fn add(&mut self, key: &[u8], value: &[u8]) {
+        self.work += key.len() + value.len();
+        self.is_excluded |= key.len() + value.len() > PAIR_BYTES_MAX;
+        if !self.is_excluded {
+            self.rows.push(key, value);
+        }
+    }
+
+    fn append(&mut self, next: &Draft) {
+        next.rows.iter().for_each(|(key, value)| self.rows.push(key, value));
+        (self.upper, self.valid_from) = (next.upper.clone(), self.valid_from.max(next.valid_from));
+    }
+
+    fn finish(self, now: u32) -> Run {
+        Run::new((self.lower, self.upper), (!self.is_excluded).then_some(self.rows), self.valid_from, now)
+    }
+}
+
+impl Sink for Draft {
+    fn push(&mut self, encoded: &[u8], value: &[u8]) -> Result<(), ReadError> {
+        self.add(encoded, value);
+        Ok(())
+    }
+
+    fn len(&self) -> usize {
+        self.rows.len()
+    }
+
+    fn bytes(&self) -> usize {
+        self.work
+    }
+}

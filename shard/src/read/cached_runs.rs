@@ -1,0 +1,124 @@
+//! Gives scans the runs of the range cache, and loads the ranges that they have missed.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use base::{RegionId, keys};
+use engine::rocks::CacheReservation;
+use engine::{RegionView, Tier};
+use executor::Class;
+use mvcc::runs::{self, LoadLimits, Run, RunKind, RunUsage, RunView};
+
+use crate::peer::Phase;
+use crate::state::range_cache::Load;
+use crate::state::{Purpose, RangePlan, RegionRead, Shard};
+use crate::types::{InjectedBug, add};
+
+/// Lets the scans of `read` use cached runs, unless the engine has changed since its snapshot.
+pub fn attach_runs(shard: &Shard, read: &mut RegionRead, kind: RunKind) {
+    if read.shard != shard.ctx.id || read.snapshot.sequence() != shard.ctx.engine.last_sequence() {
+        return;
+    }
+    read.runs = shard.range_cache().view(kind, now_secs()).map(Arc::new);
+    if let Some(view) = read.runs.as_ref().filter(|_| shard.ctx.config.range_cache.verifies) {
+        verify(shard, read, view, kind);
+    }
+}
+
+/// Counts a scan's rows from runs, and starts to load the ranges that it has missed again.
+pub fn record_run_usage(shard: &Rc<Shard>, read: &RegionRead, kind: RunKind, usage: &RunUsage) {
+    add(&shard.ctx.metrics.range_cache_rows_total, usage.rows);
+    if usage.rows > 0 && shard.ctx.config.range_cache.verifies {
+        base::rare::reached("scan of cached runs");
+    }
+    if !read.fills_cache || usage.misses.is_empty() {
+        return;
+    }
+    shard.range_cache().record(RegionId(read.region.id), kind, &usage.misses, now_secs());
+    if shard.range_cache().wants_loads() {
+        start_loader(shard);
+    }
+}
+
+/// Evicts some runs that are no longer read, and gives the memory of dropped runs back to the block cache.
+pub(crate) fn evict_idle_runs(shard: &Rc<Shard>) {
+    let mut cache = shard.range_cache();
+    cache.evict_idle(now_secs());
+    let has_shrunk = cache.reservation.as_ref().is_some_and(|reservation| reservation.bytes() != cache.bytes());
+    drop(cache);
+    if has_shrunk {
+        start_loader(shard);
+    }
+}
+
+fn now_secs() -> u32 {
+    executor::now().since(base::Instant::default()).as_secs() as u32
+}
+
+fn start_loader(shard: &Rc<Shard>) {
+    if !std::mem::replace(&mut shard.range_cache().has_loader, true) {
+        executor::spawn_local(Class::Background, run_loader(shard.clone()));
+    }
+}
+
+/// Loads the wanted ranges, one job at a time, and keeps the reservation at the size of the cache.
+async fn run_loader(shard: Rc<Shard>) {
+    let create = || Arc::new(shard.ctx.engine.cache_reservation());
+    let reservation = shard.range_cache().reservation.get_or_insert_with(create).clone();
+    let ignores_changes = shard.ctx.config.is_injected(InjectedBug::RangeCacheKeepsRacedLoad);
+    if !shard.range_cache().wants_loads() {
+        let (reservation, bytes) = (reservation.clone(), shard.range_cache_bytes());
+        executor::blocking(Class::Background, move || reservation.resize(bytes)).await;
+    }
+    while !shard.run_state.is_closing() {
+        let Some(load) = shard.range_cache().start_load(now_secs()) else { break };
+        let (runs, region_end) = read_runs(&shard, &load, reservation.clone()).await.unwrap_or_default();
+        add(&shard.ctx.metrics.range_cache_loaded_bytes_total, runs.iter().map(Run::bytes).sum::<u64>());
+        shard.range_cache().finish_load(load, runs, &region_end, ignores_changes);
+    }
+    shard.range_cache().has_loader = false;
+}
+
+/// Returns the runs of `load` and the end of their region, or `None` if the region is changing or gone.
+async fn read_runs(shard: &Shard, load: &Load, reservation: Arc<CacheReservation>) -> Option<(Vec<Run>, bytes::Bytes)> {
+    let plan = {
+        let peers = shard.peers.borrow();
+        let peer = peers.get(&load.region).filter(|peer| peer.phase == Phase::Serving)?;
+        RangePlan::begin(shard, peer, Purpose::Cache).ok()?
+    };
+    let region = plan.region().clone();
+    let lower = load.gap.0.clone().max(region.start_key.clone());
+    let upper = if keys::ends_before(&load.gap.1, &region.end_key) { &load.gap.1 } else { &region.end_key }.clone();
+    if !keys::contains(&region.start_key, &upper, &lower) {
+        return None;
+    }
+    let Load { kind, bytes_min, bytes_max, .. } = *load;
+    let (until, run_bytes) = (load.until.clone(), shard.ctx.config.range_cache.run_bytes);
+    let (cached_bytes, now) = (shard.range_cache_bytes(), now_secs());
+    let snapshot = plan.snapshot(shard);
+    let runs = snapshot.read(move |snapshot| {
+        let view = RegionView::new(snapshot.clone(), Tier::Disk, lower.clone(), upper.clone()).fill_cache(false);
+        let limits = LoadLimits { run_bytes, until: &until, bytes_min, bytes_max };
+        let runs = runs::load(&view, kind, (&lower, &upper), limits, now);
+        reservation.resize(cached_bytes + runs.iter().map(Run::bytes).sum::<u64>());
+        runs
+    });
+    Some((runs.await.ok()?, region.end_key.clone()))
+}
+
+/// Compares all runs of the region with the snapshot of `read`. Blocks.
+fn verify(shard: &Shard, read: &RegionRead, runs: &RunView, kind: RunKind) {
+    let (start, end) = (&read.region.start_key, &read.region.end_key);
+    let view = RegionView::new(read.snapshot.clone(), Tier::Disk, start.clone(), end.clone()).fill_cache(false);
+    // A stored value ends with its time of expiry, or with zeros.
+    let may_expire = |stored: &[u8]| shard.ctx.engine.ttl().is_some() && !stored.ends_with(&[0; 8]);
+    for run in runs.runs.starting_at(b"").filter(|run| run.overlaps(start, end)) {
+        assert!(
+            runs::is_current(run, &view, kind, may_expire),
+            "the range cache differs from the engine in region {}: {kind:?} run from {:?} to {:?}",
+            read.region.id,
+            run.lower(),
+            run.upper()
+        );
+    }
+}

@@ -1,0 +1,320 @@
+//! The range cache, which serves repeated scans from packed [runs](mvcc::runs).
+//!
+//! The runs always agree with the engine. A write drops the runs whose ranges it changes. Any other change of a range
+//! voids its `RangePlan`s, and so drops its runs too. A scan takes a copy of the map together with its engine snapshot,
+//! and can then read both on any thread.
+//!
+//! This module decides what to load and what to evict. `read::cached_runs` carries out the loads.
+
+mod seen;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use base::{RegionId, keys};
+use bytes::Bytes;
+use engine::rocks::CacheReservation;
+use engine::{BatchOp, EncodedBatch};
+use mvcc::Cf;
+use mvcc::runs::{Miss, Run, RunKind, RunView, Runs};
+
+pub(crate) use self::seen::KeyRange;
+use self::seen::SeenRanges;
+use crate::types::RangeCacheConfig;
+
+/// The most ranges that wait for their load.
+const WANTED_MAX: usize = 1024;
+/// The most runs that one load reads.
+const RUNS_PER_LOAD: usize = 32;
+/// While the cache is less than half full, a load reads at least this many runs.
+const RUNS_READ_AHEAD: usize = 8;
+/// The most runs of each kind that one eviction examines.
+const RUNS_PER_SWEEP: usize = 256;
+/// The most changes that a load in flight tells apart. One more discards all its runs.
+const CHANGES_MAX: usize = 1024;
+/// After a run that no scan has read, this many times its rows must miss before the next load.
+const DEBT_PER_ROW: u64 = 32;
+/// The limit of that debt, so that a new workload is cached soon.
+const DEBT_MAX: u64 = 1 << 18;
+/// The keys of a pool write are grouped into at most this many ranges.
+const RANGES_PER_WRITE: usize = 128;
+
+/// The range cache of one shard.
+pub(crate) struct RangeCache {
+    config: RangeCacheConfig,
+    /// By `RunKind`.
+    spaces: [Space; 2],
+    bytes: u64,
+    wanted: VecDeque<Wanted>,
+    loading: Option<Loading>,
+    /// Writes in flight on the blocking pool. Their keys are known only afterwards, so no scan may use runs meanwhile.
+    pool_writes: u32,
+    /// The entries that must miss before the next load. Wasted loads raise it, and useful ones lower it.
+    debt: u64,
+    /// Until this time, the cache is known to have neither space nor a run to evict.
+    full_until: u32,
+    /// Whether the task that loads runs and resizes the reservation is running.
+    pub(crate) has_loader: bool,
+    /// The runs' memory in the block cache. The first load creates it.
+    pub(crate) reservation: Option<Arc<CacheReservation>>,
+}
+
+/// The state of one kind of runs.
+#[derive(Default)]
+struct Space {
+    runs: Runs,
+    seen: SeenRanges,
+    /// Where the next eviction continues.
+    hand: Bytes,
+}
+
+struct Wanted {
+    region: RegionId,
+    kind: RunKind,
+    range: KeyRange,
+}
+
+/// The load in flight, and the changes of its range since its snapshot.
+struct Loading {
+    kind: RunKind,
+    gap: (Bytes, Bytes),
+    changes: Vec<KeyRange>,
+}
+
+/// What to load next.
+#[derive(Debug)]
+pub(crate) struct Load {
+    pub(crate) region: RegionId,
+    pub(crate) kind: RunKind,
+    /// A range without runs. It may exceed the region.
+    pub(crate) gap: (Bytes, Bytes),
+    /// The end of the wanted part.
+    pub(crate) until: Vec<u8>,
+    pub(crate) bytes_min: usize,
+    pub(crate) bytes_max: usize,
+}
+
+impl RangeCache {
+    pub(crate) fn new(config: RangeCacheConfig) -> RangeCache {
+        let (spaces, wanted, loading, reservation) = Default::default();
+        RangeCache {
+            config,
+            spaces,
+            bytes: 0,
+            wanted,
+            loading,
+            pool_writes: 0,
+            debt: 0,
+            full_until: 0,
+            has_loader: false,
+            reservation,
+        }
+    }
+
+    /// Returns the memory of the runs.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns the runs for a scan of the engine's current data.
+    pub(crate) fn view(&self, kind: RunKind, now: u32) -> Option<RunView> {
+        let (runs, miss_entries_min) = (&self.spaces[kind as usize].runs, self.config.miss_entries_min);
+        let is_usable = self.config.bytes_max > 0 && self.pool_writes == 0;
+        is_usable.then(|| RunView { runs: runs.clone(), now, miss_entries_min })
+    }
+
+    /// Records the misses of a scan.
+    pub(crate) fn record(&mut self, region: RegionId, kind: RunKind, misses: &[Miss], now: u32) {
+        for miss in misses.iter().filter(|_| now >= self.full_until) {
+            if self.debt > 0 {
+                self.debt = self.debt.saturating_sub(miss.entries.max(1));
+            } else if self.wanted.len() < WANTED_MAX {
+                let again = self.spaces[kind as usize].seen.record(miss, self.config.bytes_max);
+                self.wanted.extend(again.into_iter().map(|range| Wanted { region, kind, range }));
+            }
+        }
+    }
+
+    /// Returns whether a range waits for its load.
+    pub(crate) fn wants_loads(&self) -> bool {
+        !self.wanted.is_empty()
+    }
+
+    /// Returns the next load, and from now on tracks the changes of its gap. Take its snapshot before any await.
+    pub(crate) fn start_load(&mut self, now: u32) -> Option<Load> {
+        let RangeCacheConfig { bytes_max, run_bytes, protected_secs, .. } = self.config;
+        let (Wanted { region, kind, range: (_, until) }, gap) = loop {
+            let wanted = self.wanted.pop_front()?;
+            if let Some(gap) = self.spaces[wanted.kind as usize].runs.first_gap(&wanted.range.0, &wanted.range.1) {
+                break (wanted, gap);
+            }
+        };
+        // A load may exceed its limit by a run, and the last run may be larger than the others.
+        let margin = 2 * run_bytes as u64;
+        self.evict(now, protected_secs, bytes_max.saturating_sub(2 * margin));
+        let Some(free) = bytes_max.checked_sub(self.bytes + margin) else {
+            self.wanted.clear();
+            self.full_until = now + 1;
+            return None;
+        };
+        self.loading = Some(Loading { kind, gap: gap.clone(), changes: Vec::new() });
+        let bytes_min = if self.bytes < bytes_max / 2 { RUNS_READ_AHEAD * run_bytes } else { 0 };
+        Some(Load { region, kind, gap, until, bytes_min, bytes_max: (RUNS_PER_LOAD * run_bytes).min(free as usize) })
+    }
+
+    /// Adds the runs of `load` whose ranges have not changed, and queues the rest of its range up to `region_end`.
+    /// `ignores_changes` is an injected bug.
+    pub(crate) fn finish_load(&mut self, load: Load, runs: Vec<Run>, region_end: &[u8], ignores_changes: bool) {
+        let Loading { kind, changes, .. } = self.loading.take().expect("a load is in flight");
+        if let Some(end) = runs.last().map(Run::upper)
+            && keys::ends_before(end, &load.until)
+            && keys::ends_before(end, region_end)
+        {
+            // Other ranges take their turns during a long load.
+            self.wanted.push_back(Wanted { region: load.region, kind, range: (end.to_vec(), load.until) });
+        }
+        for run in runs {
+            if !ignores_changes && changes.iter().any(|(lower, upper)| run.overlaps(lower, upper)) {
+                base::rare::reached("write during the load of a run");
+                self.settle(&run);
+            } else if self.bytes + run.bytes() <= self.config.bytes_max {
+                self.bytes += run.bytes();
+                self.spaces[kind as usize].runs.insert(run);
+            }
+        }
+    }
+
+    /// Drops the runs that `batch` is about to change.
+    pub(crate) fn invalidate(&mut self, batch: &EncodedBatch) {
+        if self.bytes == 0 && self.loading.is_none() {
+            return;
+        }
+        for change in batch.ops() {
+            match change {
+                BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => {
+                    let Some(key) = keys::origin_key(key) else { continue };
+                    kinds_in(cf).iter().for_each(|kind| self.drop_key(*kind, key));
+                }
+                BatchOp::DeleteRange(cf, start, end) if !kinds_in(cf).is_empty() => {
+                    let (lower, upper) = origin_range(start, end);
+                    self.drop_range(&lower, &upper);
+                }
+                BatchOp::DeleteRange(..) => {}
+            }
+        }
+    }
+
+    pub(crate) fn begin_pool_write(&mut self) {
+        self.pool_writes += 1;
+    }
+
+    /// Drops the runs in the [`written_ranges`] of a batch.
+    pub(crate) fn end_pool_write(&mut self, changed: &[KeyRange]) {
+        changed.iter().for_each(|(lower, upper)| self.drop_range(lower, upper));
+        self.pool_writes -= 1;
+    }
+
+    /// Drops the runs of both kinds that overlap `[lower, upper)`.
+    pub(crate) fn drop_range(&mut self, lower: &[u8], upper: &[u8]) {
+        if let Some(loading) = &mut self.loading {
+            loading.record(lower, upper);
+        }
+        for kind in [RunKind::Raw, RunKind::Txn] {
+            while let Some(run) = self.spaces[kind as usize].runs.take_first_in(lower, upper) {
+                self.bytes -= run.bytes();
+            }
+        }
+    }
+
+    /// Evicts some of the runs that no scan has used for a long time.
+    pub(crate) fn evict_idle(&mut self, now: u32) {
+        self.evict(now, self.config.idle_secs, 0);
+    }
+
+    fn drop_key(&mut self, kind: RunKind, key: &[u8]) {
+        if let Some(loading) = self.loading.as_mut().filter(|loading| loading.kind == kind) {
+            loading.record(key, &[key, &[0]].concat());
+        }
+        let space = &mut self.spaces[kind as usize];
+        let Some(run) = (!space.runs.is_empty()).then(|| space.runs.take_at(key)).flatten() else { return };
+        if run.was_read() {
+            // The next scan loads the same range again.
+            let (lower, upper) = (run.lower().to_vec(), run.upper().to_vec());
+            space
+                .seen
+                .insert(Miss { lower, upper, entries: run.row_count(), bytes: run.bytes() }, self.config.bytes_max);
+        }
+        self.bytes -= run.bytes();
+        self.settle(&run);
+    }
+
+    /// Evicts runs that were last used at least `age_secs` ago, until the rest takes at most `bytes_max`.
+    fn evict(&mut self, now: u32, age_secs: u32, bytes_max: u64) {
+        for index in 0..self.spaces.len() {
+            let (runs, hand) = (self.spaces[index].runs.clone(), self.spaces[index].hand.clone());
+            let before_hand = runs.starting_at(b"").take_while(|run| *run.lower() < hand);
+            for run in runs.starting_at(&hand).chain(before_hand).take(RUNS_PER_SWEEP) {
+                if self.bytes <= bytes_max {
+                    return;
+                }
+                self.spaces[index].hand = run.upper().clone();
+                if now.saturating_sub(run.used_at()) >= age_secs {
+                    self.spaces[index].runs.take_at(run.lower());
+                    self.bytes -= run.bytes();
+                }
+            }
+        }
+    }
+
+    /// Accounts for the load of a run that a write has ended.
+    fn settle(&mut self, run: &Run) {
+        let amount = run.row_count().max(1) * DEBT_PER_ROW;
+        self.debt = if run.was_read() { self.debt.saturating_sub(amount) } else { DEBT_MAX.min(self.debt + amount) };
+    }
+}
+
+impl Loading {
+    fn record(&mut self, lower: &[u8], upper: &[u8]) {
+        if !keys::overlaps(&self.gap.0, &self.gap.1, lower, upper) {
+            return;
+        }
+        if self.changes.len() == CHANGES_MAX {
+            self.changes = vec![KeyRange::default()];
+        }
+        self.changes.push((lower.to_vec(), upper.to_vec()));
+    }
+}
+
+/// Returns the kinds of runs that are read from `cf`.
+fn kinds_in(cf: Cf) -> &'static [RunKind] {
+    match cf {
+        Cf::Default => &[RunKind::Raw, RunKind::Txn],
+        Cf::Write => &[RunKind::Txn],
+        Cf::Lock | Cf::Raft => &[],
+    }
+}
+
+/// Converts a range of engine keys. A bound outside the data keys becomes unbounded.
+fn origin_range(start: &[u8], end: &[u8]) -> KeyRange {
+    let origin = |key| keys::origin_key(key).unwrap_or_default().to_vec();
+    (origin(start), origin(end))
+}
+
+/// Returns ranges that cover all changes of `batch` on which runs depend. Their number is limited.
+pub(crate) fn written_ranges(batch: &EncodedBatch) -> Vec<KeyRange> {
+    let (mut ranges, mut written) = (Vec::new(), Vec::new());
+    for change in batch.ops() {
+        match change {
+            BatchOp::Put(cf, ..) | BatchOp::Delete(cf, _) | BatchOp::DeleteRange(cf, ..) if kinds_in(cf).is_empty() => {
+            }
+            BatchOp::Put(_, key, _) | BatchOp::Delete(_, key) => written.extend(keys::origin_key(key)),
+            BatchOp::DeleteRange(_, start, end) => ranges.push(origin_range(start, end)),
+        }
+    }
+    written.sort_unstable();
+    let groups = written.chunks(written.len().div_ceil(RANGES_PER_WRITE).max(1));
+    ranges.extend(groups.map(|keys| (keys[0].to_vec(), [keys[keys.len() - 1], &[0]].concat())));
+    ranges
+}
