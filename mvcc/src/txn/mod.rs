@@ -50,7 +50,7 @@ pub use pessimistic_locks::{LocksByKey, PessimisticLocks, to_modifies};
 pub use plan::{Plan, Planned, Released};
 pub use range_scan::{RangeScan, ScanRange};
 pub use read::{Found, Isolation, ReadOptions, find, get};
-pub use reader::{BYTES_PER_STEP, Reader, Stats, TxnRecord, Versions};
+pub use reader::{BYTES_PER_STEP, Reader, RecordBound, Stats, TxnRecord, Versions};
 pub use scan::{Scan, ScanRequest};
 pub use shared_locks::{KeyLocks, SharedLocks, holder_infos, lock_infos};
 pub use status_cache::{TxnState, TxnStatusCache};

@@ -26,6 +26,27 @@ pub struct Stats {
     pub bytes: u64,
 }
 
+/// The knowledge that the keys of a command, with some exceptions, have no write record from some timestamp on.
+#[derive(Clone, Debug)]
+pub struct RecordBound {
+    ts: TimeStamp,
+    /// Sorted.
+    exceptions: Vec<Bytes>,
+}
+
+impl RecordBound {
+    /// All records are below `ts`, except perhaps those of the encoded keys `exceptions`.
+    pub fn new(ts: TimeStamp, mut exceptions: Vec<Bytes>) -> RecordBound {
+        exceptions.sort_unstable();
+        RecordBound { ts, exceptions }
+    }
+
+    /// Returns whether an encoded key of the command is known to have no record at or after `ts`.
+    pub fn excludes(&self, encoded: &[u8], ts: TimeStamp) -> bool {
+        self.ts <= ts && self.exceptions.binary_search_by(|key| key[..].cmp(encoded)).is_err()
+    }
+}
+
 /// Transactional reads over a view. It holds no cursor and is cheap to create.
 pub struct Reader<'v, V> {
     view: &'v V,
@@ -38,6 +59,7 @@ pub struct Reader<'v, V> {
     in_memory: Option<&'v LocksByKey>,
     /// No key of the command has a write record above this timestamp.
     newest_ts: Option<TimeStamp>,
+    bound: Option<&'v RecordBound>,
     met_stored_lock: Cell<bool>,
     overwritten_commit_ts: Cell<TimeStamp>,
 }
@@ -82,6 +104,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
             limit,
             in_memory: None,
             newest_ts: None,
+            bound: None,
             met_stored_lock,
             overwritten_commit_ts: Cell::default(),
         }
@@ -97,9 +120,15 @@ impl<'v, V: ReadView> Reader<'v, V> {
         Reader { newest_ts, ..self }
     }
 
-    /// Returns whether all write records of the command's keys are known to be below `ts`.
-    pub(super) fn has_only_records_below(&self, ts: TimeStamp) -> bool {
+    /// Like [`with_newest_ts`](Self::with_newest_ts), for a bound that some keys may exceed.
+    pub fn with_record_bound(self, bound: Option<&'v RecordBound>) -> Reader<'v, V> {
+        Reader { bound, ..self }
+    }
+
+    /// Returns whether all write records of an encoded key of the command are known to be below `ts`.
+    pub(super) fn has_only_records_below(&self, encoded: &[u8], ts: TimeStamp) -> bool {
         self.newest_ts.is_some_and(|newest_ts| newest_ts < ts)
+            || self.bound.is_some_and(|bound| bound.excludes(encoded, ts))
     }
 
     /// Returns whether [`locks`](Self::locks) has found a stored lock.

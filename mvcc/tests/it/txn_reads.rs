@@ -79,6 +79,15 @@ fn prewrite_after_a_get_saves_the_seek_and_decides_alike() {
         });
         assert_eq!(ordinary.0, informed.0, "{request:?} after {newest_ts:?}");
         saved += ordinary.1 - informed.1;
+        let start_ts = TimeStamp(start_version);
+        let newest = Reader::new(&view).newest(&key::encode(&name), TimeStamp::MAX).expect("readable");
+        let exceptions = Vec::from_iter(newest.filter(|(ts, _)| *ts >= start_ts).map(|_| key::encode(&name)));
+        let is_spared = exceptions.is_empty() && mvcc::txn::command::blind_writes(&request) == 1;
+        let bound = mvcc::txn::RecordBound::new(start_ts, exceptions);
+        let reader = Reader::new(&view).with_record_bound(Some(&bound));
+        let planned = mvcc::txn::command::prewrite(&reader, &request).expect("readable").finish(TimeStamp::ZERO);
+        assert_eq!((planned.plan, planned.response), ordinary.0, "{request:?} with {bound:?}");
+        assert_eq!(ordinary.1 - reader.stats().seeks, u64::from(is_spared));
     }
     assert!(saved > 10, "{saved}");
 }

@@ -20,7 +20,7 @@ pub fn attach_runs(shard: &Shard, read: &mut RegionRead, kind: RunKind) {
         return;
     }
     read.runs = shard.range_cache().view(kind, now_secs()).map(Arc::new);
-    if let Some(view) = read.runs.as_ref().filter(|_| shard.ctx.config.range_cache.verifies) {
+    if let Some(view) = read.runs.as_ref().filter(|_| shard.ctx.config.verifies_caches) {
         verify(shard, read, view, kind);
     }
 }
@@ -28,7 +28,7 @@ pub fn attach_runs(shard: &Shard, read: &mut RegionRead, kind: RunKind) {
 /// Counts a scan's rows from runs, and starts to load the ranges that it has missed again.
 pub fn record_run_usage(shard: &Rc<Shard>, read: &RegionRead, kind: RunKind, usage: &RunUsage) {
     add(&shard.ctx.metrics.range_cache_rows_total, usage.rows);
-    if usage.rows > 0 && shard.ctx.config.range_cache.verifies {
+    if usage.rows > 0 && shard.ctx.config.verifies_caches {
         base::rare::reached("scan of cached runs");
     }
     if !read.fills_cache || usage.misses.is_empty() {

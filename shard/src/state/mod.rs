@@ -29,6 +29,7 @@ pub(crate) mod stall_detector;
 pub(crate) mod taps;
 pub(crate) mod wakeups;
 pub(crate) mod write;
+pub(crate) mod write_times;
 
 pub(crate) use check_lists::{Check, check_peers, check_peers_in_slices};
 pub(crate) use corrupt_files::{CorruptFile, EngineRange};

@@ -22,7 +22,7 @@ pub(crate) enum Purpose {
     Migration,
     Backup,
     SnapshotSend,
-    /// The range cache: a load, and then its runs.
+    /// A run of the range cache, or a floor of the write times.
     Cache,
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct RunningChange {
 pub(crate) struct PlanRegistry {
     plans: RefCell<Vec<Weak<PlanState>>>,
     changes: RefCell<Vec<Weak<RunningChange>>>,
-    /// The changes that the range cache has yet to learn. Its runs are too many to keep a plan each.
+    /// The changes that `ReadCache` has yet to learn. Its runs and floors are too many to keep a plan each.
     voided: RefCell<Vec<(RangeChange, Bytes, Bytes)>>,
 }
 

@@ -15,6 +15,7 @@ use crate::context::ShardContext;
 use crate::state::plan_registry::{PlanRegistry, RangeChange};
 use crate::state::range_cache::{RangeCache, written_ranges};
 use crate::state::row_cache::{KeyKind, Row, RowCache};
+use crate::state::write_times::{WriteTimes, newest_record_ts};
 use crate::types::{InjectedBug, add};
 
 /// When the cache is nearly full, one in this many misses is admitted.
@@ -44,10 +45,11 @@ pub struct RegionRead {
     pub runs: Option<Arc<RunView>>,
 }
 
-/// The state that a shard's reads share: the row cache, the range cache and the last engine snapshot.
+/// The state that a shard's reads share: the row cache, the range cache, the write times and the last engine snapshot.
 pub(crate) struct ReadCache {
     rows: RefCell<RowCache>,
     ranges: RefCell<RangeCache>,
+    write_times: RefCell<WriteTimes>,
     snapshot: RefCell<Option<SharedSnapshot>>,
 }
 
@@ -55,7 +57,7 @@ impl ReadCache {
     pub(crate) fn new(ctx: &ShardContext) -> ReadCache {
         let rows = RowCache::new(ctx.config.row_cache_bytes, ctx.config.versioned_raw_keys, ctx.seed);
         let ranges = RangeCache::new(ctx.config.range_cache).into();
-        ReadCache { rows: rows.into(), ranges, snapshot: RefCell::default() }
+        ReadCache { rows: rows.into(), ranges, write_times: RefCell::default(), snapshot: RefCell::default() }
     }
 
     /// Returns a current engine snapshot. Reads with no write between them share one, because each new snapshot takes
@@ -83,7 +85,17 @@ impl ReadCache {
 
     /// Returns the range cache, without the runs that changes of their ranges have voided.
     pub(crate) fn ranges(&self, ctx: &ShardContext, plans: &PlanRegistry) -> RefMut<'_, RangeCache> {
-        let mut ranges = self.ranges.borrow_mut();
+        self.drop_voided(ctx, plans);
+        self.ranges.borrow_mut()
+    }
+
+    /// Returns the write times, without the floors that changes of their ranges have voided.
+    pub(crate) fn write_times(&self, ctx: &ShardContext, plans: &PlanRegistry) -> RefMut<'_, WriteTimes> {
+        self.drop_voided(ctx, plans);
+        self.write_times.borrow_mut()
+    }
+
+    fn drop_voided(&self, ctx: &ShardContext, plans: &PlanRegistry) {
         for (change, start, end) in plans.take_voided() {
             let is_ignored = match change {
                 RangeChange::Peer => ctx.config.is_injected(InjectedBug::RangeCacheOutlivesPeer),
@@ -92,10 +104,10 @@ impl ReadCache {
                 _ => false,
             };
             if !is_ignored {
-                ranges.drop_range(&start, &end);
+                self.ranges.borrow_mut().drop_range(&start, &end);
             }
+            self.write_times.borrow_mut().drop_range(&start, &end);
         }
-        ranges
     }
 
     /// Caches a row. A nearly full cache admits only a sample, which keeps one-off reads cheap and still admits hot
@@ -131,6 +143,9 @@ impl ReadCache {
         if !ctx.config.is_injected(InjectedBug::RangeCacheIgnoresWrites) {
             self.ranges.borrow_mut().invalidate(&batch);
         }
+        if !ctx.config.is_injected(InjectedBug::WriteTimesIgnoreWrites) {
+            self.write_times.borrow_mut().record(&batch);
+        }
         ctx.engine.write(batch, WriteMode::Core)?;
         rows.advance(count, ctx.engine.last_sequence());
         Ok(())
@@ -139,13 +154,16 @@ impl ReadCache {
     /// Writes `batch` on the blocking pool, and invalidates its runs. The row cache notices the write by itself.
     pub(crate) async fn write_in_pool(&self, ctx: &ShardContext, batch: EncodedBatch) -> Result<(), WriteError> {
         self.ranges.borrow_mut().begin_pool_write();
+        self.write_times.borrow_mut().begin_pool_write();
         let engine = ctx.engine.clone();
-        let write = move || (written_ranges(&batch), engine.write(batch, WriteMode::Blocking));
-        let (mut changed, written) = executor::blocking(Class::Raft, write).await;
+        let write =
+            move || (written_ranges(&batch), newest_record_ts(&batch), engine.write(batch, WriteMode::Blocking));
+        let (mut changed, newest_ts, written) = executor::blocking(Class::Raft, write).await;
         if ctx.config.is_injected(InjectedBug::RangeCacheIgnoresPoolWrites) {
             changed.clear();
         }
         self.ranges.borrow_mut().end_pool_write(&changed);
+        self.write_times.borrow_mut().end_pool_write(newest_ts);
         written
     }
 }

@@ -39,6 +39,7 @@ use crate::state::stall_detector::StallDetector;
 use crate::state::taps::Taps;
 use crate::state::wakeups::request_wake;
 use crate::state::write::{WriteReceiver, write_cost};
+use crate::state::write_times::WriteTimes;
 use crate::types::{InjectedBug, RegionError, ShardFailure, add};
 
 /// The longest pause before a write that the engine has refused is retried.
@@ -190,6 +191,10 @@ impl Shard {
 
     pub(crate) fn range_cache(&self) -> RefMut<'_, RangeCache> {
         self.read_cache.ranges(&self.ctx, &self.peers.plans)
+    }
+
+    pub(crate) fn write_times(&self) -> RefMut<'_, WriteTimes> {
+        self.read_cache.write_times(&self.ctx, &self.peers.plans)
     }
 
     /// Returns the cached row of `key` if it is valid for the snapshot of `read`.

@@ -147,6 +147,12 @@ pub struct ShardConfig {
     pub row_cache_bytes: u64,
     /// The cache of ranges that are scanned again.
     pub range_cache: RangeCacheConfig,
+    /// A prewrite with this many plain optimistic puts and deletes lets its region's later ones skip their seeks. Small
+    /// transactions usually read their keys first, which has the same effect.
+    #[default(8)]
+    pub floor_blind_writes_min: usize,
+    /// Compares the range cache and the write times with the engine before each use, and panics if they differ. For tests.
+    pub verifies_caches: bool,
     /// Whether to carry out PD's merge operators.
     #[default(true)]
     pub merges: bool,

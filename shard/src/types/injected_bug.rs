@@ -261,6 +261,8 @@ pub enum InjectedBug {
     RangeCacheOutlivesImport,
     /// The runs of the range cache outlive `UnsafeDestroyRange`.
     RangeCacheOutlivesDestruction,
+    /// Writes from the core do not raise the write times, so prewrites overlook conflicts.
+    WriteTimesIgnoreWrites,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

@@ -18,6 +18,4 @@ pub struct RangeCacheConfig {
     /// A run that was not used for this many seconds gives its memory back to the block cache.
     #[default(600)]
     pub idle_secs: u32,
-    /// Compares a region's runs with the engine before each scan, and panics if they differ. For tests.
-    pub verifies: bool,
 }

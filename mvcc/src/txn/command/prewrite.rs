@@ -25,6 +25,16 @@ pub fn prewrite_read_ts(request: &kv::PrewriteRequest) -> TimeStamp {
     if checks_absence { TimeStamp(request.start_version) } else { TimeStamp::ZERO }
 }
 
+/// Returns the number of mutations whose only check of the write records is that all precede `start_ts`.
+pub fn blind_writes(request: &kv::PrewriteRequest) -> usize {
+    let is_checked = request.for_update_ts == 0 && !request.skip_constraint_check;
+    request.mutations.iter().filter(|mutation| is_checked && is_plain_write(mutation)).count()
+}
+
+fn is_plain_write(mutation: &kv::Mutation) -> bool {
+    matches!(mutation.op(), kv::Op::Put | kv::Op::Del) && mutation.assertion() == kv::Assertion::None
+}
+
 pub(super) fn must_not_exist(op: kv::Op) -> bool {
     matches!(op, kv::Op::Insert | kv::Op::CheckNotExists)
 }
@@ -295,7 +305,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             own_lock.is_none() && self.is_pessimistic() && action == PessimisticAction::SkipPessimisticCheck;
         let floor_ts = if is_unlocked { self.check_unlocked(mutation, &encoded)? } else { TimeStamp::ZERO };
         let skips = match (self.is_pessimistic(), action) {
-            (false, _) => self.skips_constraints || self.is_known_to_pass(mutation),
+            (false, _) => self.skips_constraints || self.is_known_to_pass(mutation, &encoded),
             (true, PessimisticAction::DoConstraintCheck) => false,
             (true, PessimisticAction::DoPessimisticCheck) => true,
             (true, PessimisticAction::SkipPessimisticCheck) => !self.is_retry,
@@ -325,10 +335,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
 
     /// Returns whether an optimistic `mutation` needs nothing from the write records but that all precede `start_ts`,
     /// and the reader knows that they do.
-    fn is_known_to_pass(&self, mutation: &kv::Mutation) -> bool {
-        matches!(mutation.op(), kv::Op::Put | kv::Op::Del)
-            && mutation.assertion() == kv::Assertion::None
-            && self.reader.has_only_records_below(self.start_ts)
+    fn is_known_to_pass(&self, mutation: &kv::Mutation, encoded: &[u8]) -> bool {
+        is_plain_write(mutation) && self.reader.has_only_records_below(encoded, self.start_ts)
     }
 
     /// Prewrites a shared pessimistic lock. Shared locks are never kept only in memory, so a missing one is an error

@@ -36,6 +36,7 @@ impl Request {
             stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
             calculates_commit_ts,
             may_commit_txn: calculates_commit_ts,
+            blind_writes: command::blind_writes(&message),
             ignores_max_ts,
             ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
                 .with_locking_txn(message.start_version)

@@ -39,6 +39,8 @@ pub(super) struct Job {
     pub(super) stored_ts: TimeStamp,
     /// The transaction for which the command checks conflicts and takes locks. Lock resolution has none.
     pub(super) locking_txn: Option<TimeStamp>,
+    /// The keys for which an optimistic prewrite only needs to know that no record is newer than the transaction.
+    pub(super) blind_writes: usize,
     /// Whether the store calculates the commit timestamp (async commit or 1PC).
     pub(super) calculates_commit_ts: bool,
     /// Whether the command's entry may commit the transaction.
@@ -172,6 +174,7 @@ impl Request {
             is_from_resolver,
             stored_ts,
             locking_txn,
+            blind_writes,
             calculates_commit_ts,
             may_commit_txn,
             wait,
@@ -207,10 +210,15 @@ impl Request {
             concurrency.update_max_ts(raises_max_ts_to);
             let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&*encoded));
             let newest_ts = locking_txn.and_then(|_| shard.find_newest_ts(&read, &encoded));
+            let needs_bound =
+                |ts: &TimeStamp| blind_writes > 0 && !is_large && newest_ts.is_none_or(|newest| newest >= *ts);
+            let bound = locking_txn.filter(needs_bound);
+            let bound = bound.and_then(|ts| shard::read::record_bound(&shard, &read, &encoded, ts, blind_writes));
             self.in_slices(&encoded, |encoded| self.check_inside(&read, encoded)).await?;
             let work = work.clone();
             let execute = move |view: &RegionView| {
                 let reader = reader(view).with_pessimistic_locks(&locks).with_newest_ts(newest_ts);
+                let reader = reader.with_record_bound(bound.as_ref());
                 match work(&reader).map(Box::new) {
                     Err(TxnError::Read(error)) => Err(error),
                     // `met_stored_lock`: the command found a lock in the engine. `overwritten_commit_ts`: the newest

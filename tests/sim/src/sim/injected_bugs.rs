@@ -135,7 +135,8 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::LogOmitsGaps => &[Tables, Imports, Backups, LogBackup],
         InjectedBug::RangeCacheIgnoresWrites
         | InjectedBug::RangeCacheIgnoresPoolWrites
-        | InjectedBug::RangeCacheKeepsRacedLoad => &[Raw, Transactions, Tables],
+        | InjectedBug::RangeCacheKeepsRacedLoad
+        | InjectedBug::WriteTimesIgnoreWrites => &[Raw, Transactions, Tables],
         InjectedBug::RangeCacheOutlivesPeer => &[Raw, Tables, Operators, Cores, Outages],
         InjectedBug::RangeCacheOutlivesImport | InjectedBug::RangeCacheOutlivesDestruction => &[Raw, Tables, Imports],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],

@@ -37,6 +37,7 @@ pub(super) fn draw(seed: u64, plan: &Plan, gc_driver: Option<GcDriver>, prng: &m
         config.shard.log_retention_bytes = draw_log_retention(seed) * config.shard.replay_cap_bytes;
     }
     config.shard.range_cache = draw_range_cache(seed);
+    (config.shard.floor_blind_writes_min, config.shard.verifies_caches) = (1 + seed as usize % 3, true);
     // Advancing the resolved ts raises `max_ts`, which would hide the bugs that fault-free scenarios test for.
     config.shard.advance_ts_interval = if is_fault_free { Duration::ZERO } else { draw_ts_interval(seed, plan.txn) };
     if plan.only_fault == Some(Fault::RestartDuringPartition) {
@@ -159,7 +160,7 @@ fn draw_row_cache_bytes(seed: u64) -> u64 {
     [0, 2 << 10, 64 << 10, 1 << 20][Prng::new(base::hash::fold(seed, 0x4095)).below(4) as usize]
 }
 
-/// Draws a range cache that holds no runs, a few or all. Each scan first compares them with the engine.
+/// Draws a range cache that holds no runs, a few or all.
 fn draw_range_cache(seed: u64) -> shard::RangeCacheConfig {
     let mut prng = Prng::new(base::hash::fold(seed, 0x4A26));
     shard::RangeCacheConfig {
@@ -168,7 +169,6 @@ fn draw_range_cache(seed: u64) -> shard::RangeCacheConfig {
         miss_entries_min: prng.below(3),
         protected_secs: prng.below(3) as u32,
         idle_secs: [5, 600][prng.below(2) as usize],
-        verifies: true,
     }
 }
 

@@ -17,6 +17,7 @@ pub const RARE_STATES: &[&str] = &[
     "a restore leaves out a replica",
     "a resumed restore ingests a piece again",
     "comparison at a barrier",
+    "conflict check without a seek",
     "coprocessor cache hit",
     "corrupt leader with a corrupt follower",
     "corrupt merge source",
