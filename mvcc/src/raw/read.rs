@@ -22,7 +22,7 @@ pub struct RawReader {
 impl RawReader {
     /// Returns whether scans can read [`RunKind::Raw`](crate::runs::RunKind::Raw).
     pub fn can_use_runs(self) -> bool {
-        self.mode != RawMode::V2 && self.cf == Cf::Default
+        self.cf == Cf::Default
     }
 }
 
@@ -186,7 +186,9 @@ impl ScanState {
             let (read, bytes) = (self.entries_visited - entries_before, self.bytes() - bytes_before);
             let position = if reverse { &mut self.upper } else { &mut self.lower };
             self.run_usage.rows += if piece.rows.is_some() { read } else { 0 };
-            self.run_usage.record(runs, &piece, Some(&position[..]).filter(|_| !is_at_end), read, bytes);
+            // A reverse scan may stop among the versions of a key, where no run can start.
+            let cut = self.candidate.as_ref().map_or(&position[..], |(key, _)| self.reader.mode.version_prefix(key));
+            self.run_usage.record(runs, &piece, Some(cut).filter(|_| !is_at_end), read, bytes);
             if !is_at_end || piece.is_last {
                 return Ok(is_at_end);
             }
@@ -205,7 +207,9 @@ impl ScanState {
         while let Some(index) = if piece.reverse { indexes.next_back() } else { indexes.next() } {
             let (key, stored) = rows.get(index);
             self.entries_visited += 1;
-            self.push_if_alive(key, stored)?;
+            if let Some(user_key) = self.reader.mode.decode_key(key) {
+                self.push_if_alive(&user_key, stored)?;
+            }
             if !indexes.is_empty() && (self.is_full(bytes_max) || self.entries_visited >= entries_max) {
                 self.pass(key);
                 return Ok(false);
@@ -214,14 +218,15 @@ impl ScanState {
         Ok(true)
     }
 
-    /// Takes an unversioned key, and all that precede it in scan order, out of the remaining range.
+    /// Takes all versions of a key, and the keys that precede it in scan order, out of the remaining range.
     #[inline]
-    fn pass(&mut self, key: &[u8]) {
+    fn pass(&mut self, stored_key: &[u8]) {
+        let mode = self.reader.mode;
         if self.options.reverse {
-            key.clone_into(&mut self.upper);
+            mode.version_prefix(stored_key).clone_into(&mut self.upper);
         } else {
-            key.clone_into(&mut self.lower);
-            self.lower.push(0);
+            mode.version_prefix(stored_key).clone_into(&mut self.lower);
+            self.lower.extend(mode.past_versions());
         }
     }
 
@@ -291,8 +296,7 @@ impl ScanState {
             self.lower = [key, &[0]].concat();
             return Ok(());
         };
-        mode.version_prefix(key).clone_into(&mut self.lower);
-        self.lower.extend(mode.past_versions());
+        self.pass(key);
         self.push_if_alive(&user_key, stored)
     }
 

@@ -4,7 +4,8 @@ use base::{TimeStamp, keys};
 use bytes::Bytes;
 
 use super::{Rows, Run};
-use crate::txn::{ReadOptions, Reader, Sink, Span, SpanLimit, TxnError, key};
+use crate::raw::RawMode;
+use crate::txn::{STEPS_BEFORE_SEEK, ReadOptions, Reader, Sink, Span, SpanLimit, TxnError, key};
 use crate::view::PAST_VERSIONS;
 use crate::{Cf, Cursor, Cursors, ReadError, ReadView};
 
@@ -17,8 +18,8 @@ const ENTRY_BYTES: usize = 16;
 /// What a run holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunKind {
-    /// The entries of the default CF as they are stored, for raw keys without versions.
-    Raw,
+    /// The newest entry of each raw key in the default CF, as it is stored. A node has only one mode.
+    Raw(RawMode),
     /// Encoded transactional keys with their newest committed values.
     Txn,
 }
@@ -41,7 +42,7 @@ pub struct LoadLimits<'a> {
 /// If the view fails, the last run has no rows and ends at `upper`. Scans then read the engine, and report the error.
 pub fn load(view: &impl ReadView, kind: RunKind, range: (&[u8], &[u8]), limits: LoadLimits<'_>, now: u32) -> Vec<Run> {
     let (lower, upper) = range;
-    if kind == RunKind::Txn && !divides_keys(lower) {
+    if matches!(kind, RunKind::Txn | RunKind::Raw(RawMode::V2)) && !divides_keys(lower) {
         return Vec::new();
     }
     let (mut drafts, mut cursors, mut total): (Vec<Draft>, _, _) = (Vec::new(), Cursors::default(), 0);
@@ -71,20 +72,24 @@ pub fn load(view: &impl ReadView, kind: RunKind, range: (&[u8], &[u8]), limits: 
     }
 }
 
-/// Returns whether `run` has the rows that `view` has in its range, or that cannot be told. A raw entry for which
-/// `may_expire` returns true may be missing from the view.
-pub fn is_current(run: &Run, view: &impl ReadView, kind: RunKind, may_expire: impl Fn(&[u8]) -> bool) -> bool {
+/// Returns whether `run` has the rows that `view` has in its range, or that cannot be told. A raw entry with a TTL
+/// may be missing from the view, because compactions remove it when it has expired.
+pub fn is_current(run: &Run, view: &impl ReadView, kind: RunKind) -> bool {
     let Some((rows, valid_from)) = run.contents() else { return true };
     let mut stored = Draft { lower: run.lower().clone(), ..Draft::default() };
     if stored.fill(view, kind, &mut Cursors::default(), run.upper(), usize::MAX / 2).is_err() || stored.is_excluded {
         return true;
     }
     let is_stored = |key: &[u8]| stored.rows.iter().any(|(stored_key, _)| stored_key == key);
-    let expected = rows.iter().filter(|(key, value)| kind == RunKind::Txn || !may_expire(value) || is_stored(key));
+    let may_expire = |value: &[u8]| match kind {
+        RunKind::Raw(mode) => mode.borrow_value(value).is_ok_and(|value| value.expires != 0),
+        RunKind::Txn => false,
+    };
+    let expected = rows.iter().filter(|(key, value)| !may_expire(value) || is_stored(key));
     stored.valid_from <= valid_from && expected.eq(stored.rows.iter())
 }
 
-/// Returns whether `bound` cannot lie among the versions of a transactional key, as that of a raw split can.
+/// Returns whether `bound` cannot lie among the versions of a key, as that of an unencoded split key can.
 fn divides_keys(bound: &[u8]) -> bool {
     let is_key = |bound: &[u8]| key::decode_to_vec(bound).is_ok();
     bound.is_empty() || is_key(bound) || bound.strip_suffix(&PAST_VERSIONS).is_some_and(is_key)
@@ -116,7 +121,7 @@ impl Draft {
         let mut reached = self.lower.to_vec();
         loop {
             let has_rest = match kind {
-                RunKind::Raw => self.read_raw(view, cursors, &mut reached, upper)?,
+                RunKind::Raw(mode) => self.read_raw(view, mode, cursors, &mut reached, upper)?,
                 RunKind::Txn => self.read_txn(view, cursors, &mut reached, upper, bytes - self.work)?,
             };
             if !has_rest || self.work >= bytes {
@@ -125,10 +130,11 @@ impl Draft {
         }
     }
 
-    /// Reads one entry, and advances `reached`. Returns false at `upper`.
+    /// Reads the newest entry of one key, and advances `reached`. Returns false at `upper`.
     fn read_raw<V: ReadView>(
         &mut self,
         view: &V,
+        mode: RawMode,
         cursors: &mut Cursors<V::Cursor>,
         reached: &mut Vec<u8>,
         upper: &[u8],
@@ -137,13 +143,33 @@ impl Draft {
             Some(cursor) => cursor,
             closed => closed.insert(view.cursor(Cf::Default, reached, upper)?),
         };
-        let visited = cursor.next_with(|key, stored| {
-            key.clone_into(reached);
-            reached.push(0);
-            self.work += ENTRY_BYTES;
+        let mut old_versions = 0;
+        loop {
+            let visited = cursor.next_with(|key, stored| self.visit_raw(mode, reached, key, stored))?;
+            match visited.transpose()? {
+                None => return Ok(false),
+                Some(true) => return Ok(true),
+                Some(false) => old_versions += 1,
+            }
+            if old_versions == STEPS_BEFORE_SEEK {
+                cursor.seek(reached)?;
+            }
+        }
+    }
+
+    /// Returns false for an older version of the last key.
+    fn visit_raw(&mut self, mode: RawMode, reached: &mut Vec<u8>, key: &[u8], stored: &[u8]) -> Result<bool, ReadError> {
+        self.work += ENTRY_BYTES;
+        if *key < **reached {
+            return Ok(false);
+        }
+        mode.decode_key(key).ok_or_else(|| ReadError::Failed("a key is not in the raw format".into()))?;
+        mode.version_prefix(key).clone_into(reached);
+        reached.extend(mode.past_versions());
+        if !mode.borrow_value(stored).is_ok_and(|value| value.deleted) {
             self.add(key, stored);
-        })?;
-        Ok(visited.is_some())
+        }
+        Ok(true)
     }
 
     /// Reads one span of about `bytes`, and advances `reached`. Returns false at `upper`.

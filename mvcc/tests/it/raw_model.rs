@@ -7,7 +7,7 @@ use mvcc::raw::{RawMode, RawRange, ScanOptions, ScanState, Step, get};
 use mvcc::runs::RunKind;
 use mvcc::{Cf, Cursors, ReadError};
 
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 900;
 const NOW: u64 = 1_000;
 
 /// Returns a key from a small alphabet, so that keys collide. Lengths surround the memcomparable group size of eight.
@@ -98,7 +98,7 @@ fn reads_match_model_in_every_format() {
             let (low, high) = if high.is_empty() || low <= high { (low, high) } else { (high, low) };
             let range = RawRange { start: start.clone().into(), end: end.clone().into() };
             let region = (mode.prefix(&low), if high.is_empty() { Vec::new() } else { mode.prefix(&high) });
-            let view = view.with_random_runs(&mut prng, RunKind::Raw, |prng| key(prng).into());
+            let view = view.with_random_runs(&mut prng, RunKind::Raw(mode), |prng| mode.prefix(&key(prng)).into());
             let pairs = scan_in_steps(&mut prng, &view, mode, options, &range, (&region.0, &region.1));
             let from = start.max(low);
             let to = match (end.is_empty(), high.is_empty()) {

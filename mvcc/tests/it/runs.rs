@@ -1,7 +1,7 @@
 //! What is loaded into runs, and what scans save by them. The model tests of scans check their results.
 
 use bytes::Bytes;
-use mvcc::raw::Step;
+use mvcc::raw::{RawMode, Step};
 use mvcc::runs::{LoadLimits, Run, RunKind, Runs, is_current, load};
 use mvcc::txn::{ReadOptions, Scan, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
 use mvcc::{Cf, Cursors};
@@ -78,7 +78,7 @@ fn scan_reports_exactly_the_gaps() {
 fn large_value_excludes_only_its_own_run() {
     let value = |number| Bytes::from(vec![0; if number == 50 { 20_000 } else { 100 }]);
     let view = View::of(Cf::Default, (0..100).map(|number| (encoded(number), value(number))));
-    let runs = load_all(&view, RunKind::Raw, b"");
+    let runs = load_all(&view, RunKind::Raw(RawMode::V1), b"");
     let empty = Vec::from_iter(runs.iter().filter(|run| run.row_count() == 0));
     assert!(matches!(empty[..], [run] if run.overlaps(&encoded(50), &encoded(51)) && run.bytes() < 1000));
     assert!(runs.iter().map(Run::row_count).sum::<u64>() > 90);
@@ -102,7 +102,7 @@ fn no_run_starts_among_the_versions_of_a_key() {
 fn comparison_finds_a_changed_added_or_removed_row() {
     let run = load_all(&table(5, |_| 1), RunKind::Txn, b"").remove(0);
     let views = [table(5, |_| 1), table(5, |number| 1 + u64::from(number == 2)), table(6, |_| 1), table(4, |_| 1)];
-    assert_eq!(views.map(|view| is_current(&run, &view, RunKind::Txn, |_| true)), [true, false, false, false]);
+    assert_eq!(views.map(|view| is_current(&run, &view, RunKind::Txn)), [true, false, false, false]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use base::{RegionId, keys};
 use engine::rocks::CacheReservation;
 use engine::{RegionView, Tier};
 use executor::Class;
-use mvcc::runs::{self, LoadLimits, Run, RunKind, RunUsage, RunView};
+use mvcc::runs::{self, LoadLimits, Run, RunKind, RunUsage};
 
 use crate::peer::Phase;
 use crate::state::range_cache::Load;
@@ -20,9 +20,7 @@ pub fn attach_runs(shard: &Shard, read: &mut RegionRead, kind: RunKind) {
         return;
     }
     read.runs = shard.range_cache().view(kind, now_secs()).map(Arc::new);
-    if let Some(view) = read.runs.as_ref().filter(|_| shard.ctx.config.verifies_caches) {
-        verify(shard, read, view, kind);
-    }
+    verify(shard, RegionId(read.region.id), kind);
 }
 
 /// Counts a scan's rows from runs, and starts to load the ranges that it has missed again.
@@ -74,7 +72,9 @@ async fn run_loader(shard: Rc<Shard>) {
         let Some(load) = shard.range_cache().start_load(now_secs()) else { break };
         let (runs, region_end) = read_runs(&shard, &load, reservation.clone()).await.unwrap_or_default();
         add(&shard.ctx.metrics.range_cache_loaded_bytes_total, runs.iter().map(Run::bytes).sum::<u64>());
+        let Load { region, kind, .. } = load;
         shard.range_cache().finish_load(load, runs, &region_end, ignores_changes);
+        verify(&shard, region, kind);
     }
     shard.range_cache().has_loader = false;
 }
@@ -106,19 +106,20 @@ async fn read_runs(shard: &Shard, load: &Load, reservation: Arc<CacheReservation
     Some((runs.await.ok()?, region.end_key.clone()))
 }
 
-/// Compares all runs of the region with the snapshot of `read`. Blocks.
-fn verify(shard: &Shard, read: &RegionRead, runs: &RunView, kind: RunKind) {
-    let (start, end) = (&read.region.start_key, &read.region.end_key);
-    let view = RegionView::new(read.snapshot.clone(), Tier::Disk, start.clone(), end.clone()).fill_cache(false);
-    // A stored value ends with its time of expiry, or with zeros.
-    let may_expire = |stored: &[u8]| shard.ctx.engine.ttl().is_some() && !stored.ends_with(&[0; 8]);
-    for run in runs.runs.starting_at(b"").filter(|run| run.overlaps(start, end)) {
+/// If `verifies_caches` is set, compares all runs of a region that scans may read now with the engine. Blocks.
+fn verify(shard: &Shard, region: RegionId, kind: RunKind) -> Option<()> {
+    let runs = shard.ctx.config.verifies_caches.then(|| shard.range_cache().view(kind, 0))??.runs;
+    let peers = shard.peers.borrow();
+    let range = &peers.get(&region).filter(|peer| matches!(peer.phase, Phase::Serving | Phase::Frozen))?.meta.region;
+    let (start, end, snapshot) = (&range.start_key, &range.end_key, shard.read_cache.snapshot(&shard.ctx.engine));
+    let view = RegionView::new(snapshot, Tier::Disk, start.clone(), end.clone()).fill_cache(false);
+    for run in runs.starting_at(b"").filter(|run| run.overlaps(start, end)) {
         assert!(
-            runs::is_current(run, &view, kind, may_expire),
-            "the range cache differs from the engine in region {}: {kind:?} run from {:?} to {:?}",
-            read.region.id,
+            runs::is_current(run, &view, kind),
+            "the range cache differs from the engine in region {region}: {kind:?} run from {:?} to {:?}",
             run.lower(),
             run.upper()
         );
     }
+    Some(())
 }

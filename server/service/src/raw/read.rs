@@ -42,14 +42,14 @@ impl Request {
     ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let (shard, mut read) = self.raw_snapshot(context).await?;
         if reader.can_use_runs() {
-            self.attach_runs(&mut read, RunKind::Raw);
+            self.attach_runs(&mut read, RunKind::Raw(reader.mode));
         }
         Ok((shard, read))
     }
 
     async fn scan_pairs(&mut self, read: &RegionRead, scan: ScanState, before: u64) -> Outcome<EncodedPairs> {
         let scan = self.run_scan(read, scan, before).await?;
-        self.record_run_usage(read, RunKind::Raw, scan.run_usage());
+        self.record_run_usage(read, RunKind::Raw(self.mode()), scan.run_usage());
         Ok(scan.into_pairs())
     }
 

@@ -41,10 +41,14 @@ const DEBT_MAX: u64 = 1 << 18;
 /// The keys of a pool write are grouped into at most this many ranges.
 const RANGES_PER_WRITE: usize = 128;
 
+/// The positions of the two kinds of runs.
+const RAW: usize = 0;
+const TXN: usize = 1;
+
 /// The range cache of one shard.
 pub(crate) struct RangeCache {
     config: RangeCacheConfig,
-    /// By `RunKind`.
+    /// At [`RAW`] and [`TXN`].
     spaces: [Space; 2],
     bytes: u64,
     wanted: VecDeque<Wanted>,
@@ -78,7 +82,7 @@ struct Wanted {
 
 /// The load in flight, and the changes of its range since its snapshot.
 struct Loading {
-    kind: RunKind,
+    space: usize,
     gap: (Bytes, Bytes),
     changes: Vec<KeyRange>,
 }
@@ -120,7 +124,7 @@ impl RangeCache {
 
     /// Returns the runs for a scan of the engine's current data.
     pub(crate) fn view(&self, kind: RunKind, now: u32) -> Option<RunView> {
-        let (runs, miss_entries_min) = (&self.spaces[kind as usize].runs, self.config.miss_entries_min);
+        let (runs, miss_entries_min) = (&self.spaces[space_of(kind)].runs, self.config.miss_entries_min);
         let is_usable = self.config.bytes_max > 0 && self.pool_writes == 0;
         is_usable.then(|| RunView { runs: runs.clone(), now, miss_entries_min })
     }
@@ -131,7 +135,7 @@ impl RangeCache {
             if self.debt > 0 {
                 self.debt = self.debt.saturating_sub(miss.entries.max(1));
             } else if self.wanted.len() < WANTED_MAX {
-                let again = self.spaces[kind as usize].seen.record(miss, self.config.bytes_max);
+                let again = self.spaces[space_of(kind)].seen.record(miss, self.config.bytes_max);
                 self.wanted.extend(again.into_iter().map(|range| Wanted { region, kind, range }));
             }
         }
@@ -147,7 +151,7 @@ impl RangeCache {
         let RangeCacheConfig { bytes_max, run_bytes, protected_secs, .. } = self.config;
         let (Wanted { region, kind, range: (_, until) }, gap) = loop {
             let wanted = self.wanted.pop_front()?;
-            if let Some(gap) = self.spaces[wanted.kind as usize].runs.first_gap(&wanted.range.0, &wanted.range.1) {
+            if let Some(gap) = self.spaces[space_of(wanted.kind)].runs.first_gap(&wanted.range.0, &wanted.range.1) {
                 break (wanted, gap);
             }
         };
@@ -159,7 +163,7 @@ impl RangeCache {
             self.full_until = now + 1;
             return None;
         };
-        self.loading = Some(Loading { kind, gap: gap.clone(), changes: Vec::new() });
+        self.loading = Some(Loading { space: space_of(kind), gap: gap.clone(), changes: Vec::new() });
         let bytes_min = if self.bytes < bytes_max / 2 { RUNS_READ_AHEAD * run_bytes } else { 0 };
         Some(Load { region, kind, gap, until, bytes_min, bytes_max: (RUNS_PER_LOAD * run_bytes).min(free as usize) })
     }
@@ -167,7 +171,7 @@ impl RangeCache {
     /// Adds the runs of `load` whose ranges have not changed, and queues the rest of its range up to `region_end`.
     /// `ignores_changes` is an injected bug.
     pub(crate) fn finish_load(&mut self, load: Load, runs: Vec<Run>, region_end: &[u8], ignores_changes: bool) {
-        let Loading { kind, changes, .. } = self.loading.take().expect("a load is in flight");
+        let (kind, changes) = (load.kind, self.loading.take().expect("a load is in flight").changes);
         if let Some(end) = runs.last().map(Run::upper)
             && keys::ends_before(end, &load.until)
             && keys::ends_before(end, region_end)
@@ -181,7 +185,7 @@ impl RangeCache {
                 self.settle(&run);
             } else if self.bytes + run.bytes() <= self.config.bytes_max {
                 self.bytes += run.bytes();
-                self.spaces[kind as usize].runs.insert(run);
+                self.spaces[space_of(kind)].runs.insert(run);
             }
         }
     }
@@ -195,9 +199,9 @@ impl RangeCache {
             match change {
                 BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => {
                     let Some(key) = keys::origin_key(key) else { continue };
-                    kinds_in(cf).iter().for_each(|kind| self.drop_key(*kind, key));
+                    spaces_in(cf).iter().for_each(|space| self.drop_key(*space, key));
                 }
-                BatchOp::DeleteRange(cf, start, end) if !kinds_in(cf).is_empty() => {
+                BatchOp::DeleteRange(cf, start, end) if !spaces_in(cf).is_empty() => {
                     let (lower, upper) = origin_range(start, end);
                     self.drop_range(&lower, &upper);
                 }
@@ -221,8 +225,8 @@ impl RangeCache {
         if let Some(loading) = &mut self.loading {
             loading.record(lower, upper);
         }
-        for kind in [RunKind::Raw, RunKind::Txn] {
-            while let Some(run) = self.spaces[kind as usize].runs.take_first_in(lower, upper) {
+        for space in &mut self.spaces {
+            while let Some(run) = space.runs.take_first_in(lower, upper) {
                 self.bytes -= run.bytes();
             }
         }
@@ -233,11 +237,11 @@ impl RangeCache {
         self.evict(now, self.config.idle_secs, 0);
     }
 
-    fn drop_key(&mut self, kind: RunKind, key: &[u8]) {
-        if let Some(loading) = self.loading.as_mut().filter(|loading| loading.kind == kind) {
+    fn drop_key(&mut self, space: usize, key: &[u8]) {
+        if let Some(loading) = self.loading.as_mut().filter(|loading| loading.space == space) {
             loading.record(key, &[key, &[0]].concat());
         }
-        let space = &mut self.spaces[kind as usize];
+        let space = &mut self.spaces[space];
         let Some(run) = (!space.runs.is_empty()).then(|| space.runs.take_at(key)).flatten() else { return };
         if run.was_read() {
             // The next scan loads the same range again.
@@ -287,11 +291,15 @@ impl Loading {
     }
 }
 
-/// Returns the kinds of runs that are read from `cf`.
-fn kinds_in(cf: Cf) -> &'static [RunKind] {
+fn space_of(kind: RunKind) -> usize {
+    if kind == RunKind::Txn { TXN } else { RAW }
+}
+
+/// Returns the spaces whose runs are read from `cf`.
+fn spaces_in(cf: Cf) -> &'static [usize] {
     match cf {
-        Cf::Default => &[RunKind::Raw, RunKind::Txn],
-        Cf::Write => &[RunKind::Txn],
+        Cf::Default => &[RAW, TXN],
+        Cf::Write => &[TXN],
         Cf::Lock | Cf::Raft => &[],
     }
 }
@@ -307,7 +315,7 @@ pub(crate) fn written_ranges(batch: &EncodedBatch) -> Vec<KeyRange> {
     let (mut ranges, mut written) = (Vec::new(), Vec::new());
     for change in batch.ops() {
         match change {
-            BatchOp::Put(cf, ..) | BatchOp::Delete(cf, _) | BatchOp::DeleteRange(cf, ..) if kinds_in(cf).is_empty() => {
+            BatchOp::Put(cf, ..) | BatchOp::Delete(cf, _) | BatchOp::DeleteRange(cf, ..) if spaces_in(cf).is_empty() => {
             }
             BatchOp::Put(_, key, _) | BatchOp::Delete(_, key) => written.extend(keys::origin_key(key)),
             BatchOp::DeleteRange(_, start, end) => ranges.push(origin_range(start, end)),

@@ -1,11 +1,12 @@
 use engine::sim::{SimEngine, SimEngineDisk};
 use engine::{Engine, RegionView, Tier, WriteMode};
+use mvcc::raw::{RawMode, RawRange, RawReader, ScanOptions, ScanState, Step};
 use mvcc::runs::{LoadLimits, load};
 
 use super::*;
 
 const KEYS: u32 = 10_000;
-const RAW: RunKind = RunKind::Raw;
+const KIND: RunKind = RunKind::Raw(RawMode::V1);
 
 fn key(number: u32) -> Vec<u8> {
     number.to_be_bytes().to_vec()
@@ -39,14 +40,14 @@ impl Fixture {
     fn miss(&mut self, first: u32, end: u32) {
         let entries = u64::from(end - first);
         let miss = Miss { lower: key(first), upper: key(end), entries, bytes: entries * 84 };
-        self.cache.record(RegionId(1), RAW, &[miss], self.now);
+        self.cache.record(RegionId(1), KIND, &[miss], self.now);
     }
 
     /// Carries out the wanted loads, and calls `meanwhile` during each.
     fn load_with(&mut self, mut meanwhile: impl FnMut(&mut RangeCache)) {
         while let Some(next) = self.cache.start_load(self.now) {
             let limits = LoadLimits { run_bytes: 1000, until: &next.until, bytes_min: 0, bytes_max: next.bytes_max };
-            let runs = load(&self.view, RAW, (&next.gap.0, &next.gap.1), limits, self.now);
+            let runs = load(&self.view, KIND, (&next.gap.0, &next.gap.1), limits, self.now);
             meanwhile(&mut self.cache);
             self.cache.finish_load(next, runs, b"", false);
         }
@@ -60,8 +61,7 @@ impl Fixture {
 
     /// Scans a range, and returns the number of rows from runs.
     fn hits(&self, first: u32, end: u32) -> u64 {
-        use mvcc::raw::{RawMode, RawRange, RawReader, ScanOptions, ScanState, Step};
-        let view = self.view.clone().with_runs(self.cache.view(RAW, self.now).map(Arc::new));
+        let view = self.view.clone().with_runs(self.cache.view(KIND, self.now).map(Arc::new));
         let reader = RawReader { mode: RawMode::V1, cf: Cf::Default, now: 0 };
         let options = ScanOptions { reverse: false, key_only: true, limit: usize::MAX };
         let range = RawRange { start: key(first).into(), end: key(end).into() };

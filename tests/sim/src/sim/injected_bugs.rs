@@ -137,8 +137,9 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         | InjectedBug::RangeCacheIgnoresPoolWrites
         | InjectedBug::RangeCacheKeepsRacedLoad
         | InjectedBug::WriteTimesIgnoreWrites => &[Raw, Transactions, Tables],
-        InjectedBug::RangeCacheOutlivesPeer => &[Raw, Tables, Operators, Cores, Outages],
-        InjectedBug::RangeCacheOutlivesImport | InjectedBug::RangeCacheOutlivesDestruction => &[Raw, Tables, Imports],
+        InjectedBug::RangeCacheOutlivesPeer => &[Raw, Tables, Operators, Cores, Rebuilds],
+        InjectedBug::RangeCacheOutlivesImport => &[Raw, Tables, Imports],
+        InjectedBug::RangeCacheOutlivesDestruction => &[Tables, DestroyRange],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::VerdictIgnored => &[Raw, Operators, OddReplica],
         InjectedBug::MergeWaitsForCorruptSource => &[Tables, Merges, Operators, Cores, Hibernation, SstCorruption],
