@@ -148,6 +148,8 @@ pub(crate) struct PerOperation {
     pub(crate) device_read_bytes: f64,
     /// Keys served from the row cache.
     pub(crate) row_hits: f64,
+    /// Rows that scans read from the range cache.
+    pub(crate) range_cache_rows: f64,
     /// Keys read from RocksDB on the core.
     pub(crate) engine_gets: f64,
     /// RocksDB iterators created on the core.
@@ -334,6 +336,7 @@ fn summarize(monitor: &Monitor, before: &Snapshot, after: &Snapshot) -> Case {
             device_bytes: each(server.device_bytes as f64),
             device_read_bytes: each(server.device_read_bytes as f64),
             row_hits: counter("basalt_shard_row_hits_total"),
+            range_cache_rows: counter("basalt_shard_range_cache_rows_total"),
             engine_gets: counter("basalt_core_engine_gets_total"),
             engine_iterators: counter("basalt_core_engine_iterators_total"),
             engine_seeks: counter("basalt_core_engine_seeks_total"),

@@ -397,6 +397,10 @@ keys! {
     /// disables it, and the maximum is 3/4 of the block cache. Default: 1/2 of the block cache.
     #[key("basalt.range-cache", "size")]
     range_cache: Option<u64> = None,
+    /// For tests: compares the range cache and the bounds of conflict checks with the stored data before each use, and
+    /// stops the node if they differ. It blocks the cores, so latencies rise sharply.
+    #[key("basalt.verify-caches", "boolean")]
+    verify_caches: bool = false,
     /// Data block size of new SSTs, from 1 KiB to 1 MiB.
     #[key("basalt.block-size", "size_in_bytes")]
     block_size: u64 = RocksOptions::default().block_bytes as u64,

@@ -160,6 +160,7 @@ impl Sizing {
             ));
         }
         self.shard.range_cache.bytes_max = self.range_cache_bytes / shards;
+        self.shard.verifies_caches = config.verify_caches;
         self.block_cache_bytes = blocks;
         self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;

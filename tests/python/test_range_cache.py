@@ -72,6 +72,18 @@ def test_a_cached_raw_scan_sees_bulk_changes(client, key, change):
         warm(client, lambda: scanned(client, key, 20), rest)
 
 
+def test_a_split_keeps_most_runs(cluster, own_region, key):
+    rows, middle = table(key), key + b"0500"
+    committed(own_region, 10, 11, rows)
+    warm(own_region, lambda: scanned(own_region, key, 20), rows)
+    cluster.split(key, middle)
+    before = own_region.store.metric(HITS)
+    halves = [(key, middle), (middle, key + b"~")]
+    left, right = (values_of(cluster.client(half[0]).ask(scan(*half, 20, limit=ROWS)).pairs) for half in halves)
+    assert (len(left), left | right) == (ROWS // 2, rows)
+    assert ROWS / 3 < own_region.store.metric(HITS) - before < ROWS
+
+
 def test_the_cache_keeps_to_its_limit_within_the_block_cache(start, key):
     config = 'storage.block-cache.capacity = "16MiB"\nbasalt.range-cache = "2MiB"\n'
     with start("small", cores=1, config=config) as cluster:

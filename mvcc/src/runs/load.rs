@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::{Rows, Run};
 use crate::raw::RawMode;
-use crate::txn::{STEPS_BEFORE_SEEK, ReadOptions, Reader, Sink, Span, SpanLimit, TxnError, key};
+use crate::txn::{ReadOptions, Reader, STEPS_BEFORE_SEEK, Sink, Span, SpanLimit, TxnError, key};
 use crate::view::PAST_VERSIONS;
 use crate::{Cf, Cursor, Cursors, ReadError, ReadView};
 
@@ -158,7 +158,13 @@ impl Draft {
     }
 
     /// Returns false for an older version of the last key.
-    fn visit_raw(&mut self, mode: RawMode, reached: &mut Vec<u8>, key: &[u8], stored: &[u8]) -> Result<bool, ReadError> {
+    fn visit_raw(
+        &mut self,
+        mode: RawMode,
+        reached: &mut Vec<u8>,
+        key: &[u8],
+        stored: &[u8],
+    ) -> Result<bool, ReadError> {
         self.work += ENTRY_BYTES;
         if *key < **reached {
             return Ok(false);

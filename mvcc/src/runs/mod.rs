@@ -88,6 +88,18 @@ impl Runs {
         self.by_lower.remove(&key)
     }
 
+    /// Removes a run that contains `bound` or ends there. An empty `bound` touches none.
+    pub fn take_touching(&mut self, bound: &[u8]) -> Option<Arc<Run>> {
+        let ending = || self.last_below(bound).filter(|run| run.upper() == bound);
+        let key = self.at(bound).or_else(ending).filter(|_| !bound.is_empty())?.lower().clone();
+        self.by_lower.remove(&key)
+    }
+
+    /// Returns the runs that overlap `[lower, upper)`, in order.
+    pub fn overlapping<'a>(&'a self, lower: &'a [u8], upper: &'a [u8]) -> impl Iterator<Item = &'a Run> {
+        self.starting_at(self.at(lower).map_or(lower, |run| run.lower())).take_while(|run| run.overlaps(lower, upper))
+    }
+
     /// Returns the runs that start at or after `key`, in order.
     pub fn starting_at(&self, key: &[u8]) -> impl Iterator<Item = &Run> {
         self.by_lower.range::<_, [u8]>((Bound::Included(key), Bound::Unbounded)).map(|(_, run)| &**run)

@@ -151,14 +151,16 @@ impl<'a> Testbed<'a> {
 
     fn settings(&self, side: usize) -> String {
         let rows = if self.cache == Cache::Block { "row-cache = 0\n" } else { "" };
+        // The baseline may be a release that lacks this key.
+        let ranges = if self.cache == Cache::Block && side == 0 { "range-cache = 0\n" } else { "" };
         let target = self.plan.args.latency_target_ms.filter(|_| side == 0);
         let target = target.map(|millis| format!("latency-target = \"{millis}ms\"\n")).unwrap_or_default();
-        format!("{}{rows}{target}", node_settings(self.block_cache_bytes()))
+        format!("{}{rows}{ranges}{target}", node_settings(self.block_cache_bytes()))
     }
 
     /// Describes the size of the data and of the block cache.
     pub(super) fn describe(&self) -> String {
-        let rows = if self.cache == Cache::Block { ", no row cache" } else { "" };
+        let rows = if self.cache == Cache::Block { ", no row or range cache" } else { "" };
         format!(
             "{}, block cache of {} MB{rows}",
             data::describe(self.keys),

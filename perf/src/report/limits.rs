@@ -98,6 +98,12 @@ impl MinimumWork {
         let hits = hits.min(self.gets);
         MinimumWork { gets: self.gets - hits, seeks: (self.seeks - hits).max(0.0), ..self }
     }
+
+    /// Returns the work that remains if the range cache serves `rows` of a scan.
+    fn with_cached_rows(self, rows: f64) -> MinimumWork {
+        let missed = if self.steps > 0.0 { (1.0 - rows / self.steps).max(0.0) } else { 1.0 };
+        MinimumWork { seeks: self.seeks * missed, steps: self.steps * missed, ..self }
+    }
 }
 
 /// The hardware limit of a workload, and its bottleneck.
@@ -137,7 +143,8 @@ impl CostModel<'_> {
         let is_replicated = case.section == Section::Replicas && work.durable > 0.0;
         let replicas = if is_replicated { REPLICAS } else { 1 };
         let in_a_batch = work.gets.max(work.writes) * if is_batched { case.in_flight as f64 } else { 1.0 };
-        let work = work.with_row_hits(case.per_operation.row_hits);
+        let work =
+            work.with_row_hits(case.per_operation.row_hits).with_cached_rows(case.per_operation.range_cache_rows);
         let mut cpu = self.cpu(&work, echo, in_a_batch >= BATCH as f64, durable_bytes)?;
         let http2 = work.requests * echo.per_operation.cpu_micros;
         let hops = if is_replicated { work.durable } else { 0.0 };
@@ -325,6 +332,14 @@ pub(crate) mod tests {
             let mut case = case("raw get, batched", 256, 4.0);
             case.per_operation.row_hits = row_hits;
             assert!(near(limit(&case).cpu_micros(), 0.5 + 0.5 + engine_micros), "{row_hits}");
+        }
+    }
+
+    #[test]
+    fn a_row_from_the_range_cache_is_charged_no_rocksdb_call() {
+        let scan = MinimumWork { seeks: 2.0, steps: 100.0, rows: 100.0, ..MinimumWork::default() };
+        for (rows, seeks, steps) in [(0.0, 2.0, 100.0), (75.0, 0.5, 25.0), (101.0, 0.0, 0.0)] {
+            assert_eq!(scan.with_cached_rows(rows), MinimumWork { seeks, steps, ..scan });
         }
     }
 

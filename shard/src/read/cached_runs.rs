@@ -14,13 +14,17 @@ use crate::state::range_cache::Load;
 use crate::state::{Purpose, RangePlan, RegionRead, Shard};
 use crate::types::{InjectedBug, add};
 
-/// Lets the scans of `read` use cached runs, unless the engine has changed since its snapshot.
-pub fn attach_runs(shard: &Shard, read: &mut RegionRead, kind: RunKind) {
+/// With `verifies_caches`, a cache of up to this size has all runs of a region compared, and not only those of a scan.
+const SMALL_CACHE_BYTES: u64 = 1 << 20;
+
+/// Lets the scans of `read` use cached runs, unless the engine has changed since its snapshot. They stay within `range`.
+pub fn attach_runs(shard: &Shard, read: &mut RegionRead, kind: RunKind, range: (&[u8], &[u8])) {
     if read.shard != shard.ctx.id || read.snapshot.sequence() != shard.ctx.engine.last_sequence() {
         return;
     }
+    shard.range_cache().continue_dropping();
     read.runs = shard.range_cache().view(kind, now_secs()).map(Arc::new);
-    verify(shard, RegionId(read.region.id), kind);
+    verify(shard, RegionId(read.region.id), kind, range);
 }
 
 /// Counts a scan's rows from runs, and starts to load the ranges that it has missed again.
@@ -42,7 +46,8 @@ pub fn record_run_usage(shard: &Rc<Shard>, read: &RegionRead, kind: RunKind, usa
 pub(crate) fn evict_idle_runs(shard: &Rc<Shard>) {
     let mut cache = shard.range_cache();
     cache.evict_idle(now_secs());
-    let has_shrunk = cache.reservation.as_ref().is_some_and(|reservation| reservation.bytes() != cache.bytes());
+    let has_shrunk = cache.continue_dropping()
+        || cache.reservation.as_ref().is_some_and(|reservation| reservation.bytes() != cache.bytes());
     drop(cache);
     if has_shrunk {
         start_loader(shard);
@@ -64,19 +69,27 @@ async fn run_loader(shard: Rc<Shard>) {
     let create = || Arc::new(shard.ctx.engine.cache_reservation());
     let reservation = shard.range_cache().reservation.get_or_insert_with(create).clone();
     let ignores_changes = shard.ctx.config.is_injected(InjectedBug::RangeCacheKeepsRacedLoad);
+    finish_dropping(&shard).await;
     if !shard.range_cache().wants_loads() {
         let (reservation, bytes) = (reservation.clone(), shard.range_cache_bytes());
         executor::blocking(Class::Background, move || reservation.resize(bytes)).await;
     }
     while !shard.run_state.is_closing() {
+        finish_dropping(&shard).await;
         let Some(load) = shard.range_cache().start_load(now_secs()) else { break };
         let (runs, region_end) = read_runs(&shard, &load, reservation.clone()).await.unwrap_or_default();
         add(&shard.ctx.metrics.range_cache_loaded_bytes_total, runs.iter().map(Run::bytes).sum::<u64>());
-        let Load { region, kind, .. } = load;
+        let (region, kind, lower) = (load.region, load.kind, load.gap.0.clone());
         shard.range_cache().finish_load(load, runs, &region_end, ignores_changes);
-        verify(&shard, region, kind);
+        verify(&shard, region, kind, (&lower, &[&lower[..], &[0]].concat()));
     }
     shard.range_cache().has_loader = false;
+}
+
+async fn finish_dropping(shard: &Shard) {
+    while shard.range_cache().continue_dropping() {
+        executor::yield_now().await;
+    }
 }
 
 /// Returns the runs of `load` and the end of their region, or `None` if the region is changing or gone.
@@ -106,14 +119,15 @@ async fn read_runs(shard: &Shard, load: &Load, reservation: Arc<CacheReservation
     Some((runs.await.ok()?, region.end_key.clone()))
 }
 
-/// If `verifies_caches` is set, compares all runs of a region that scans may read now with the engine. Blocks.
-fn verify(shard: &Shard, region: RegionId, kind: RunKind) -> Option<()> {
+/// If `verifies_caches` is set, compares the runs that a scan of `range` could read now with the engine. Blocks.
+fn verify(shard: &Shard, region: RegionId, kind: RunKind, range: (&[u8], &[u8])) -> Option<()> {
     let runs = shard.ctx.config.verifies_caches.then(|| shard.range_cache().view(kind, 0))??.runs;
+    let (lower, upper) = if shard.range_cache_bytes() > SMALL_CACHE_BYTES { range } else { Default::default() };
     let peers = shard.peers.borrow();
     let range = &peers.get(&region).filter(|peer| matches!(peer.phase, Phase::Serving | Phase::Frozen))?.meta.region;
     let (start, end, snapshot) = (&range.start_key, &range.end_key, shard.read_cache.snapshot(&shard.ctx.engine));
     let view = RegionView::new(snapshot, Tier::Disk, start.clone(), end.clone()).fill_cache(false);
-    for run in runs.starting_at(b"").filter(|run| run.overlaps(start, end)) {
+    for run in runs.overlapping(lower, upper).filter(|run| run.overlaps(start, end)) {
         assert!(
             runs::is_current(run, &view, kind),
             "the range cache differs from the engine in region {region}: {kind:?} run from {:?} to {:?}",

@@ -251,6 +251,7 @@ impl PeerTable {
         self.index(after.clone());
         if (&before.start_key, &before.end_key) != (&after.start_key, &after.end_key) {
             self.plans.void(RangeChange::Bounds, before);
+            self.plans.record_bounds(after);
         }
     }
 
@@ -286,6 +287,7 @@ impl PeerTable {
         if self.plans.has_plan(region, |purpose| matches!(purpose, Purpose::Gc { .. })) {
             base::rare::reached("snapshot during a GC sweep");
         }
+        self.plans.record_bounds(&range);
         self.index(range);
     }
 

@@ -148,6 +148,11 @@ impl PlanRegistry {
         plans.iter().filter_map(Weak::upgrade).any(|plan| plan.region.id == region.0 && is_wanted(plan.purpose))
     }
 
+    /// Tells the caches that a region has these bounds now. No plan for it exists yet.
+    pub(super) fn record_bounds(&self, region: &metapb::Region) {
+        self.voided.borrow_mut().push((RangeChange::Bounds, region.start_key.clone(), region.end_key.clone()));
+    }
+
     /// Returns the changes since the last call that void a plan for [`Purpose::Cache`], with their ranges.
     pub(super) fn take_voided(&self) -> Vec<(RangeChange, Bytes, Bytes)> {
         self.voided.take()

@@ -103,8 +103,12 @@ impl ReadCache {
                 RangeChange::Destruction => ctx.config.is_injected(InjectedBug::RangeCacheOutlivesDestruction),
                 _ => false,
             };
-            if !is_ignored {
-                self.ranges.borrow_mut().drop_range(&start, &end);
+            let mut ranges = self.ranges.borrow_mut();
+            if change == RangeChange::Bounds {
+                // The data stays, and a hot region splits just when its runs matter. A merge removes its source's peer.
+                [&start, &end].into_iter().for_each(|bound| ranges.drop_at_bound(bound));
+            } else if !is_ignored {
+                ranges.drop_range(&start, &end);
             }
             self.write_times.borrow_mut().drop_range(&start, &end);
         }

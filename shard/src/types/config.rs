@@ -151,7 +151,8 @@ pub struct ShardConfig {
     /// transactions usually read their keys first, which has the same effect.
     #[default(8)]
     pub floor_blind_writes_min: usize,
-    /// Compares the range cache and the write times with the engine before each use, and panics if they differ. For tests.
+    /// Compares the range cache and the write times with the engine before each use, and panics if they differ
+    /// (`basalt.verify-caches`).
     pub verifies_caches: bool,
     /// Whether to carry out PD's merge operators.
     #[default(true)]

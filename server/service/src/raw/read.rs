@@ -42,7 +42,7 @@ impl Request {
     ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let (shard, mut read) = self.raw_snapshot(context).await?;
         if reader.can_use_runs() {
-            self.attach_runs(&mut read, RunKind::Raw(reader.mode));
+            self.attach_runs(&mut read, RunKind::Raw(reader.mode), Default::default());
         }
         Ok((shard, read))
     }

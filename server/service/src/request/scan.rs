@@ -38,10 +38,10 @@ const SHORT_SCAN_SLICES: usize = 16;
 const SHORT_SCAN_BYTES: u64 = 1 << 20;
 
 impl Request {
-    /// Lets the scans of `read` use the range cache. Call it right after taking the snapshot.
-    pub(crate) fn attach_runs(&self, read: &mut RegionRead, kind: RunKind) {
+    /// Lets the scans of `read` within an encoded `range` use the range cache. No await may follow the snapshot.
+    pub(crate) fn attach_runs(&self, read: &mut RegionRead, kind: RunKind, range: (&[u8], &[u8])) {
         if let Ok(shard) = self.service.host.local(RegionId(read.region.id)) {
-            shard::read::attach_runs(&shard, read, kind);
+            shard::read::attach_runs(&shard, read, kind, range);
         }
     }
 

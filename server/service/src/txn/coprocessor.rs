@@ -49,14 +49,14 @@ impl Request {
         } else {
             self.snapshot_at(context, &options, ranges).await?
         };
-        // A checksum must describe the stored data, and ANALYZE reads a range once.
-        if message.tp == coprocessor::DAG {
-            self.attach_runs(&mut read, RunKind::Txn);
-        }
         self.service.metrics.tikv().observe_coprocessor_wait(message.tp, executor::now().since(self.tracker.arrived));
         let (lower, upper) = encode_range(&start, &end);
         check_covers(&read, &lower, &upper)?;
         self.sample_range(&read, &lower, &upper);
+        // A checksum must describe the stored data, and ANALYZE reads a range once.
+        if message.tp == coprocessor::DAG {
+            self.attach_runs(&mut read, RunKind::Txn, (&lower, &upper));
+        }
         // One check of the covering range usually suffices. If it finds a lock, that may lie between the ranges.
         if self.service.concurrency.check_range(&lower, &upper, &options).is_err() {
             self.check_memory_locks(&message.ranges, &options)?;

@@ -152,7 +152,6 @@ impl Request {
         let options = self.read_options(&context, message.version);
         let range = || vec![kv::KeyRange { start_key: start.clone(), end_key: end.clone() }];
         let mut read = self.snapshot_at(&context, &options, range).await?;
-        self.attach_runs(&mut read, RunKind::Txn);
         self.sample_key(&read, || key::encode(if message.reverse { &end } else { &start }));
         let request = ScanRequest {
             start,
@@ -165,6 +164,7 @@ impl Request {
         let scan = Scan::new(request, options.clone(), &read.region.start_key, &read.region.end_key);
         let (lower, upper) = scan.bounds();
         self.service.concurrency.check_range(lower, upper, &options)?;
+        self.attach_runs(&mut read, RunKind::Txn, (lower, upper));
         let range = (lower.to_vec(), upper.to_vec());
         let scanner = self.run_scan(&read, TxnScanner { scan, error: None }, 0).await?;
         self.record_run_usage(&read, RunKind::Txn, scanner.scan.run_usage());

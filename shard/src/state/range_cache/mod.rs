@@ -1,8 +1,8 @@
 //! The range cache, which serves repeated scans from packed [runs](mvcc::runs).
 //!
-//! The runs always agree with the engine. A write drops the runs whose ranges it changes. Any other change of a range
-//! voids its `RangePlan`s, and so drops its runs too. A scan takes a copy of the map together with its engine snapshot,
-//! and can then read both on any thread.
+//! The runs that scans get always agree with the engine. A write drops the runs whose ranges it changes. Any other change
+//! of a range voids its `RangePlan`s, and so drops its runs too. No run crosses a region's bound. A scan takes a copy of
+//! the map together with its engine snapshot, and can then read both on any thread.
 //!
 //! This module decides what to load and what to evict. `read::cached_runs` carries out the loads.
 
@@ -32,6 +32,8 @@ const RUNS_PER_LOAD: usize = 32;
 const RUNS_READ_AHEAD: usize = 8;
 /// The most runs of each kind that one eviction examines.
 const RUNS_PER_SWEEP: usize = 256;
+/// The most runs that are dropped without a yield. A region may have thousands.
+const RUNS_PER_DROP: usize = 64;
 /// The most changes that a load in flight tells apart. One more discards all its runs.
 const CHANGES_MAX: usize = 1024;
 /// After a run that no scan has read, this many times its rows must miss before the next load.
@@ -39,7 +41,7 @@ const DEBT_PER_ROW: u64 = 32;
 /// The limit of that debt, so that a new workload is cached soon.
 const DEBT_MAX: u64 = 1 << 18;
 /// The keys of a pool write are grouped into at most this many ranges.
-const RANGES_PER_WRITE: usize = 128;
+const RANGES_PER_WRITE: usize = 64;
 
 /// The positions of the two kinds of runs.
 const RAW: usize = 0;
@@ -55,6 +57,8 @@ pub(crate) struct RangeCache {
     loading: Option<Loading>,
     /// Writes in flight on the blocking pool. Their keys are known only afterwards, so no scan may use runs meanwhile.
     pool_writes: u32,
+    /// Changed ranges that still have runs. No scan may use runs meanwhile.
+    dropping: Vec<KeyRange>,
     /// The entries that must miss before the next load. Wasted loads raise it, and useful ones lower it.
     debt: u64,
     /// Until this time, the cache is known to have neither space nor a run to evict.
@@ -110,6 +114,7 @@ impl RangeCache {
             wanted,
             loading,
             pool_writes: 0,
+            dropping: Vec::new(),
             debt: 0,
             full_until: 0,
             has_loader: false,
@@ -125,7 +130,7 @@ impl RangeCache {
     /// Returns the runs for a scan of the engine's current data.
     pub(crate) fn view(&self, kind: RunKind, now: u32) -> Option<RunView> {
         let (runs, miss_entries_min) = (&self.spaces[space_of(kind)].runs, self.config.miss_entries_min);
-        let is_usable = self.config.bytes_max > 0 && self.pool_writes == 0;
+        let is_usable = self.config.bytes_max > 0 && self.pool_writes == 0 && self.dropping.is_empty();
         is_usable.then(|| RunView { runs: runs.clone(), now, miss_entries_min })
     }
 
@@ -225,11 +230,29 @@ impl RangeCache {
         if let Some(loading) = &mut self.loading {
             loading.record(lower, upper);
         }
+        self.dropping.push((lower.to_vec(), upper.to_vec()));
+        self.continue_dropping();
+    }
+
+    /// Drops the runs that cross or touch a region's bound, which may lie among the versions of a key.
+    pub(crate) fn drop_at_bound(&mut self, bound: &[u8]) {
         for space in &mut self.spaces {
-            while let Some(run) = space.runs.take_first_in(lower, upper) {
+            while let Some(run) = space.runs.take_touching(bound) {
                 self.bytes -= run.bytes();
             }
         }
+    }
+
+    /// Drops some runs of changed ranges. Returns whether more remain.
+    pub(crate) fn continue_dropping(&mut self) -> bool {
+        for _ in 0..RUNS_PER_DROP {
+            let Some((lower, upper)) = self.dropping.last() else { break };
+            match self.spaces.iter_mut().find_map(|space| space.runs.take_first_in(lower, upper)) {
+                Some(run) => self.bytes -= run.bytes(),
+                None => drop(self.dropping.pop()),
+            }
+        }
+        !self.dropping.is_empty()
     }
 
     /// Evicts some of the runs that no scan has used for a long time.
@@ -315,8 +338,8 @@ pub(crate) fn written_ranges(batch: &EncodedBatch) -> Vec<KeyRange> {
     let (mut ranges, mut written) = (Vec::new(), Vec::new());
     for change in batch.ops() {
         match change {
-            BatchOp::Put(cf, ..) | BatchOp::Delete(cf, _) | BatchOp::DeleteRange(cf, ..) if spaces_in(cf).is_empty() => {
-            }
+            BatchOp::Put(cf, ..) | BatchOp::Delete(cf, _) | BatchOp::DeleteRange(cf, ..)
+                if spaces_in(cf).is_empty() => {}
             BatchOp::Put(_, key, _) | BatchOp::Delete(_, key) => written.extend(keys::origin_key(key)),
             BatchOp::DeleteRange(_, start, end) => ranges.push(origin_range(start, end)),
         }

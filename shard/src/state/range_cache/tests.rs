@@ -121,6 +121,24 @@ fn range_deletion_drops_the_runs_that_it_touches() {
 }
 
 #[test]
+fn large_range_is_dropped_in_slices_while_no_scan_uses_runs() {
+    let mut f = Fixture::new(1 << 20);
+    f.miss_twice(0, 3000);
+    f.cache.drop_range(&key(100), b"");
+    assert!(f.cache.bytes() > 200_000 && f.hits(0, 3000) == 0);
+    while f.cache.continue_dropping() {}
+    assert_eq!((f.hits(0, 90), f.hits(100, 3000)), (90, 0));
+}
+
+#[test]
+fn new_bound_drops_only_the_runs_that_touch_it() {
+    let mut f = Fixture::new(1 << 20);
+    f.miss_twice(0, 100);
+    [Vec::new(), key(25), [key(69), vec![0]].concat()].iter().for_each(|bound| f.cache.drop_at_bound(bound));
+    assert_eq!((f.hits(0, 100), f.hits(20, 30), f.hits(60, 80)), (70, 0, 0));
+}
+
+#[test]
 fn run_that_changes_during_its_load_is_discarded() {
     type Change = fn(&mut RangeCache);
     let changes: [(Change, u64); 3] = [
