@@ -1,6 +1,6 @@
 """Optimistic puts check for conflicts without a seek for each key."""
 
-from client.answers import committed, only
+from client.answers import committed
 from client.calls import prewrite, put
 from client.patience import wait_for
 
@@ -18,7 +18,7 @@ def test_overwrites_stop_seeking_and_still_meet_conflicts_from_before_a_restart(
 
     def conflicts(client, start_ts):
         errors = client.ask(prewrite(start_ts, *(put(name) for name in rows))).errors
-        return [only(error, "conflict").key for error in errors]
+        return [error.conflict.key for error in errors]
 
     with start("blind", cores=1, keeps_data=True) as cluster:
         client = cluster.client(key)

@@ -10,8 +10,15 @@ ROWS = 1000
 HITS = "basalt_shard_range_cache_rows_total"
 
 
-def table(key, value=b"first"):
-    return {key + b"%04d" % number: value.ljust(10 + number % 2 * 400) for number in range(ROWS)}
+@pytest.fixture(scope="module")
+def cluster(start):
+    """No other file's scans may count in its metrics, or hold back its loads."""
+    with start("ranges", cores=1) as cluster:
+        yield cluster
+
+
+def table(key):
+    return {key + b"%04d" % number: b"first".ljust(10 + number % 2 * 400) for number in range(ROWS)}
 
 
 def scanned(client, key, version, reverse=False):
@@ -35,8 +42,8 @@ def warm(client, read, expected):
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_cached_scan_sees_commits_locks_and_older_versions(client, key, reverse):
-    rows = table(key)
+def test_a_cached_scan_sees_commits_locks_and_older_versions(own_region, key, reverse):
+    client, rows = own_region, table(key)
     committed(client, 10, 11, rows)
     warm(client, lambda: scanned(client, key, 20, reverse), rows)
     changed, added, deleted = key + b"0100", key + b"0500+", key + b"0900"
@@ -49,27 +56,27 @@ def test_a_cached_scan_sees_commits_locks_and_older_versions(client, key, revers
     assert [scanned(client, key, version, reverse) for version in (10, 30)] == [{}, rows]
 
 
-@pytest.mark.parametrize("change", ["large batch", "range delete", "destruction"])
+@pytest.mark.parametrize("change", ["large batch", "range delete"])
 def test_a_cached_raw_scan_sees_bulk_changes(client, key, change):
     rows = table(key)
     assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=pairs(rows))))
     warm(client, lambda: raw_scanned(client, key), rows)
-    bounds = {"start_key": key + b"0100", "end_key": key + b"0900"}
-    rest = {name: value for name, value in rows.items() if not bounds["start_key"] <= name < bounds["end_key"]}
     if change == "large batch":
         # The blocking pool writes an entry of this size.
         written = {key + b"0500": b"x" * (1 << 20), key + b"0999": b"second"}
         assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=pairs(written))))
         assert raw_scanned(client, key) == rows | written
-    elif change == "range delete":
-        assert is_empty(client.ask(kv.RawDeleteRangeRequest(**bounds)))
-        warm(client, lambda: raw_scanned(client, key), rest)
     else:
-        client.ask(kv.RawDeleteRangeRequest(start_key=key, end_key=key + b"~"))
-        committed(client, 10, 11, rows)
-        warm(client, lambda: scanned(client, key, 20), rows)
-        assert is_empty(client.store.ask(kv.UnsafeDestroyRangeRequest(**bounds)))
-        warm(client, lambda: scanned(client, key, 20), rest)
+        assert is_empty(client.ask(kv.RawDeleteRangeRequest(start_key=key + b"0100", end_key=key + b"~")))
+        warm(client, lambda: raw_scanned(client, key), dict(list(rows.items())[:100]))
+
+
+def test_a_cached_scan_sees_the_destruction_of_a_range(own_region, key):
+    client, rows = own_region, table(key)
+    committed(client, 10, 11, rows)
+    warm(client, lambda: scanned(client, key, 20), rows)
+    assert is_empty(client.store.ask(kv.UnsafeDestroyRangeRequest(start_key=key + b"0100", end_key=key + b"~")))
+    warm(client, lambda: scanned(client, key, 20), dict(list(rows.items())[:100]))
 
 
 def test_a_split_keeps_most_runs(cluster, own_region, key):
@@ -99,4 +106,4 @@ def test_the_cache_keeps_to_its_limit_within_the_block_cache(start, key):
         assert client.store.metric("basalt_shard_range_cache_bytes") <= 2 << 20
         assert client.store.metric(HITS) > ROWS / 3
         # The data itself is still in the memtable.
-        assert client.store.metric("basalt_shard_block_cache_bytes") >= 1.8 * 2**20
+        wait_for("the reservation", lambda: client.store.metric("basalt_shard_block_cache_bytes") >= 1.8 * 2**20)

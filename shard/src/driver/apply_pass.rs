@@ -389,7 +389,7 @@ impl<'a> ApplyPass<'a> {
             if is_leader && !child.raft.is_sole_voter() {
                 retry_campaign(self.shard, &child);
             }
-            self.shard.peers.insert(child);
+            self.shard.peers.insert_child(child);
             let next = if is_leader { PeerInput::ForceCampaign(region) } else { PeerInput::Activate(region) };
             self.shard.inbox.push_from_loop(next);
         }

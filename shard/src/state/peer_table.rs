@@ -251,7 +251,8 @@ impl PeerTable {
         self.index(after.clone());
         if (&before.start_key, &before.end_key) != (&after.start_key, &after.end_key) {
             self.plans.void(RangeChange::Bounds, before);
-            self.plans.record_bounds(after);
+            let has_grown = after.start_key < before.start_key || base::keys::ends_before(&before.end_key, &after.end_key);
+            self.plans.record_new_range(if has_grown { RangeChange::Peer } else { RangeChange::Bounds }, after);
         }
     }
 
@@ -271,7 +272,18 @@ impl PeerTable {
     }
 
     /// Adds a peer. It may replace only one that has stopped, and so has no pending requests.
-    pub(crate) fn insert(&self, mut peer: PeerState) {
+    pub(crate) fn insert(&self, peer: PeerState) {
+        self.plans.record_new_range(RangeChange::Peer, &peer.meta.region);
+        self.add(peer);
+    }
+
+    /// Adds a peer that a split has just created. Its data, and what is cached of it, is that of its parent.
+    pub(crate) fn insert_child(&self, peer: PeerState) {
+        self.plans.record_new_range(RangeChange::Bounds, &peer.meta.region);
+        self.add(peer);
+    }
+
+    fn add(&self, mut peer: PeerState) {
         let region = peer.meta.region_id();
         self.registry.record(region, peer.meta.peer_id(), Presence::Live);
         peer.activity.load = LoadCounter::new(&self.loaded, region);
@@ -287,7 +299,6 @@ impl PeerTable {
         if self.plans.has_plan(region, |purpose| matches!(purpose, Purpose::Gc { .. })) {
             base::rare::reached("snapshot during a GC sweep");
         }
-        self.plans.record_bounds(&range);
         self.index(range);
     }
 

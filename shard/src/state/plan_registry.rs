@@ -148,9 +148,9 @@ impl PlanRegistry {
         plans.iter().filter_map(Weak::upgrade).any(|plan| plan.region.id == region.0 && is_wanted(plan.purpose))
     }
 
-    /// Tells the caches that a region has these bounds now. No plan for it exists yet.
-    pub(super) fn record_bounds(&self, region: &metapb::Region) {
-        self.voided.borrow_mut().push((RangeChange::Bounds, region.start_key.clone(), region.end_key.clone()));
+    /// Tells the caches of the change by which `region` has got its range. No plan for it exists yet.
+    pub(super) fn record_new_range(&self, change: RangeChange, region: &metapb::Region) {
+        self.voided.borrow_mut().push((change, region.start_key.clone(), region.end_key.clone()));
     }
 
     /// Returns the changes since the last call that void a plan for [`Purpose::Cache`], with their ranges.

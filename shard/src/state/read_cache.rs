@@ -105,7 +105,7 @@ impl ReadCache {
             };
             let mut ranges = self.ranges.borrow_mut();
             if change == RangeChange::Bounds {
-                // The data stays, and a hot region splits just when its runs matter. A merge removes its source's peer.
+                // The data stays, and a hot region splits just when its runs matter. A merge also counts as a new peer.
                 [&start, &end].into_iter().for_each(|bound| ranges.drop_at_bound(bound));
             } else if !is_ignored {
                 ranges.drop_range(&start, &end);

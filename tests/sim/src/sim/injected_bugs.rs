@@ -136,9 +136,9 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::RangeCacheIgnoresWrites
         | InjectedBug::RangeCacheIgnoresPoolWrites
         | InjectedBug::RangeCacheKeepsRacedLoad
-        | InjectedBug::WriteTimesIgnoreWrites => &[Raw, Transactions, Tables],
-        InjectedBug::RangeCacheOutlivesPeer => &[Raw, Tables, Operators, Cores, Rebuilds],
-        InjectedBug::RangeCacheOutlivesImport => &[Raw, Tables, Imports],
+        | InjectedBug::WriteTimesIgnoreWrites => &[ApiV2, Raw, Tables, Imports],
+        InjectedBug::RangeCacheOutlivesPeer => &[ApiV2, Raw, Tables, Operators, Cores, Rebuilds],
+        InjectedBug::RangeCacheOutlivesImport => &[ApiV2, Raw, Tables, Imports],
         InjectedBug::RangeCacheOutlivesDestruction => &[Tables, DestroyRange],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],
         InjectedBug::VerdictIgnored => &[Raw, Operators, OddReplica],
