@@ -5,6 +5,7 @@ use std::cell::Cell;
 use bytes::Bytes;
 
 use super::codec::LastChange;
+use super::command::Progress;
 use super::pessimistic_locks::LocksByKey;
 use super::{KeyLocks, Lock, TimeStamp, WriteKind, WriteRecord, key};
 use crate::{Cf, Cursor, ReadError, ReadView};
@@ -60,8 +61,16 @@ pub struct Reader<'v, V> {
     /// No key of the command has a write record above this timestamp.
     newest_ts: Option<TimeStamp>,
     bound: Option<&'v RecordBound>,
+    progress: Option<&'v Progress>,
     met_stored_lock: Cell<bool>,
     overwritten_commit_ts: Cell<TimeStamp>,
+}
+
+/// What a reader has learned for its caller, apart from the results of its reads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Findings {
+    met_stored_lock: bool,
+    overwritten_commit_ts: TimeStamp,
 }
 
 /// The outcome of a transaction on one key, according to the write CF.
@@ -105,6 +114,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
             in_memory: None,
             newest_ts: None,
             bound: None,
+            progress: None,
             met_stored_lock,
             overwritten_commit_ts: Cell::default(),
         }
@@ -129,6 +139,25 @@ impl<'v, V: ReadView> Reader<'v, V> {
     pub(super) fn has_only_records_below(&self, encoded: &[u8], ts: TimeStamp) -> bool {
         self.newest_ts.is_some_and(|newest_ts| newest_ts < ts)
             || self.bound.is_some_and(|bound| bound.excludes(encoded, ts))
+    }
+
+    /// Lets a prewrite continue where its last attempt has stopped. `progress` belongs to one request and one snapshot.
+    pub fn with_progress(self, progress: &'v Progress) -> Reader<'v, V> {
+        Reader { progress: Some(progress), ..self }
+    }
+
+    pub(super) fn progress(&self) -> Option<&'v Progress> {
+        self.progress
+    }
+
+    pub(super) fn findings(&self) -> Findings {
+        Findings { met_stored_lock: self.met_stored_lock(), overwritten_commit_ts: self.overwritten_commit_ts() }
+    }
+
+    /// Takes over the findings of an earlier attempt.
+    pub(super) fn restore(&self, findings: Findings) {
+        self.met_stored_lock.update(|has_met| has_met || findings.met_stored_lock);
+        self.record_overwritten_commit(findings.overwritten_commit_ts);
     }
 
     /// Returns whether [`locks`](Self::locks) has found a stored lock.

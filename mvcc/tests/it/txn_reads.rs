@@ -93,6 +93,31 @@ fn prewrite_after_a_get_saves_the_seek_and_decides_alike() {
 }
 
 #[test]
+fn prewrite_continues_after_the_keys_that_a_limited_reader_has_checked() {
+    use mvcc::txn::command::{Progress, prewrite};
+    use proto::kvrpcpb::{Mutation, PrewriteRequest};
+    let (mut region, names) = (Region::default(), (0..100_u8).map(|number| Bytes::from(vec![number])));
+    names.clone().for_each(|name| {
+        put_record(&mut region, &name, 2, &WriteRecord::new(WriteKind::Put, TimeStamp(1), value("v")))
+    });
+    let lock = Lock::new(LockKind::Lock, "other".into(), TimeStamp(3), 3000).encode();
+    let mutations = names.map(|key| Mutation { key, ..Default::default() }).collect();
+    let request = PrewriteRequest { mutations, start_version: 5, ..Default::default() };
+    for is_locked in [false, true] {
+        let (view, progress) = (region.view(), Progress::default());
+        let first = prewrite(&Reader::limited(&view, 40).with_progress(&progress), &request);
+        assert!(matches!(first, Err(ReadError::NotCached)));
+        let [whole, rest] = [Reader::new(&view), Reader::new(&view).with_progress(&progress)].map(|reader| {
+            let planned = prewrite(&reader, &request).expect("readable").finish(TimeStamp::ZERO);
+            assert_eq!((reader.met_stored_lock(), planned.response.errors.len()), (is_locked, usize::from(is_locked)));
+            ((planned.plan, planned.response), reader.stats().entries_visited)
+        });
+        assert_eq!((whole.0, whole.1 - 40), rest);
+        region.change(&[Modify::Put { cf: Cf::Lock, key: key::encode(&[7]), value: lock.clone() }]);
+    }
+}
+
+#[test]
 fn limited_reader_fails_long_reads_with_not_cached() {
     let region = many_versions();
     let view = region.view();

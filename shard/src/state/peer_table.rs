@@ -251,7 +251,8 @@ impl PeerTable {
         self.index(after.clone());
         if (&before.start_key, &before.end_key) != (&after.start_key, &after.end_key) {
             self.plans.void(RangeChange::Bounds, before);
-            let has_grown = after.start_key < before.start_key || base::keys::ends_before(&before.end_key, &after.end_key);
+            let has_grown =
+                after.start_key < before.start_key || base::keys::ends_before(&before.end_key, &after.end_key);
             self.plans.record_new_range(if has_grown { RangeChange::Peer } else { RangeChange::Bounds }, after);
         }
     }

@@ -25,6 +25,6 @@ pub use heart_beat::heart_beat;
 pub use mvcc_info::{StartTsSearch, mvcc_by_key};
 pub use pessimistic_lock::{pessimistic_lock, pessimistic_lock_read_ts};
 pub use pessimistic_rollback::pessimistic_rollback;
-pub use prewrite::{Prewritten, blind_writes, prewrite, prewrite_read_ts};
+pub use prewrite::{Prewritten, Progress, blind_writes, prewrite, prewrite_read_ts};
 pub use resolve_lock::{Decisions, decisions, resolve_keys, resolve_scanned};
 pub use rollback::{batch_rollback, cleanup};

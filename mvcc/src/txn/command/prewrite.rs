@@ -1,6 +1,8 @@
 //! `KvPrewrite`, in two parts. [`prewrite`] checks the data and may run on the blocking pool. [`Prewritten::finish`]
 //! picks the timestamps of async commit and 1PC. It reads nothing, so no reader can interleave with it.
 
+use std::sync::OnceLock;
+
 use bytes::Bytes;
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
@@ -8,7 +10,7 @@ use proto::kvrpcpb::write_conflict::Reason;
 
 use crate::txn::codec::{LastChange, SHORT_VALUE_BYTES_MAX};
 use crate::txn::error::{Conflict, FailedAssertion};
-use crate::txn::reader::last_change_after;
+use crate::txn::reader::{Findings, last_change_after};
 use crate::txn::{
     KeyLocks, Lock, LockKind, LocksByKey, Plan, Planned, Reader, SharedLocks, TimeStamp, TxnError, TxnRecord,
     WriteKind, WriteRecord, key,
@@ -92,6 +94,22 @@ struct CommitConstraints {
     /// One of them has a lock that needs a commit request, so the transaction falls back to 2PC.
     falls_back: bool,
 }
+
+/// The results of a prewrite's first mutations.
+#[derive(Clone, Debug, Default)]
+struct Checks {
+    /// The number of checked mutations.
+    count: usize,
+    locked: Vec<TxnError>,
+    assertion: Option<TxnError>,
+    locks: Vec<KeyLock>,
+    constraints: CommitConstraints,
+}
+
+/// What a prewrite had checked at its first [`ReadError::NotCached`]. A later attempt of the same request, on the same
+/// snapshot, continues from there; see [`Reader::with_progress`].
+#[derive(Debug, Default)]
+pub struct Progress(OnceLock<Box<(Checks, Findings)>>);
 
 enum MutationResult {
     New(Box<KeyLock>),
@@ -186,12 +204,26 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     }
 
     fn check_all(&self) -> Result<Outcome, TxnError> {
-        let mut locked = Vec::new();
-        let mut assertion = None;
-        let mut locks = Vec::new();
-        let mut constraints = CommitConstraints::default();
-        for (i, mutation) in self.request.mutations.iter().enumerate() {
-            match self.check_mutation(i, mutation, &mut assertion) {
+        let mut checks = Checks::default();
+        let saved = self.reader.progress().map(|Progress(saved)| saved);
+        if let Some((before, findings)) = saved.and_then(OnceLock::get).map(Box::as_ref) {
+            checks.clone_from(before);
+            self.reader.restore(*findings);
+        }
+        let outcome = self.check_rest(&mut checks);
+        if let (Err(TxnError::Read(ReadError::NotCached)), Some(saved)) = (&outcome, saved.filter(|_| checks.count > 0))
+        {
+            saved.get_or_init(|| Box::new((checks, self.reader.findings())));
+        }
+        outcome
+    }
+
+    /// Checks the mutations that `checks` lacks. After a failed read, it has those before the failed one.
+    fn check_rest(&self, checks: &mut Checks) -> Result<Outcome, TxnError> {
+        let Checks { count, locked, assertion, locks, constraints } = checks;
+        for (i, mutation) in self.request.mutations.iter().enumerate().skip(*count) {
+            *count = i;
+            match self.check_mutation(i, mutation, assertion) {
                 Ok(MutationResult::New(lock)) => locks.push(*lock),
                 Ok(MutationResult::Duplicate(lock)) => {
                     let needs_commit = !lock.use_async_commit;
@@ -216,10 +248,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 }
             }
         }
-        Ok(match (locked.is_empty(), assertion) {
-            (false, _) => Outcome::Failed(locked),
+        Ok(match (locked.is_empty(), assertion.take()) {
+            (false, _) => Outcome::Failed(std::mem::take(locked)),
             (true, Some(failed)) => Outcome::Failed(vec![failed]),
-            (true, None) => Outcome::Locks(locks, constraints),
+            (true, None) => Outcome::Locks(std::mem::take(locks), *constraints),
         })
     }
 

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::Step;
+use mvcc::txn::command::Progress;
 use mvcc::txn::{Lock, LockScan, MemoryLocks, PessimisticLocks, Plan, Reader, TimeStamp, TxnError, to_modifies};
 use mvcc::{Modify, ReadError};
 
@@ -43,19 +44,25 @@ impl Region {
         prng: Option<&mut Prng>,
         work: impl Fn(&Reader<'_, View>) -> Result<T, TxnError>,
     ) -> Result<T, TxnError> {
+        let progress = Progress::default();
         if let Some(prng) = prng {
             let cold = self.view().cold(prng.fork(), 8);
-            match self.run_over(&cold, &work) {
+            match self.run_over(&cold, &progress, &work) {
                 Err(TxnError::Read(ReadError::NotCached)) => {}
                 result => return result,
             }
         }
-        self.run_over(&self.view(), work)
+        self.run_over(&self.view(), &progress, work)
     }
 
-    fn run_over<T>(&self, view: &View, work: impl Fn(&Reader<'_, View>) -> Result<T, TxnError>) -> Result<T, TxnError> {
+    fn run_over<T>(
+        &self,
+        view: &View,
+        progress: &Progress,
+        work: impl Fn(&Reader<'_, View>) -> Result<T, TxnError>,
+    ) -> Result<T, TxnError> {
         let in_memory = self.pessimistic_locks.get_all(&self.pessimistic_locks.first_keys(usize::MAX));
-        let reader = Reader::new(view).with_pessimistic_locks(&in_memory);
+        let reader = Reader::new(view).with_pessimistic_locks(&in_memory).with_progress(progress);
         let result = work(&reader);
         self.met_stored_lock.set(reader.met_stored_lock());
         self.overwritten_commit_ts.set(reader.overwritten_commit_ts());
@@ -64,7 +71,7 @@ impl Region {
 
     /// Returns the lock of an encoded key, from memory or the lock CF.
     pub fn lock(&self, encoded: &[u8]) -> Option<Lock> {
-        self.run_over(&self.view(), |reader| Ok(reader.lock(encoded)?)).expect("readable")
+        self.run_over(&self.view(), &Progress::default(), |reader| Ok(reader.lock(encoded)?)).expect("readable")
     }
 
     /// Applies the plan of the last command, as a leader would.

@@ -215,10 +215,10 @@ impl Request {
             let bound = locking_txn.filter(needs_bound);
             let bound = bound.and_then(|ts| shard::read::record_bound(&shard, &read, &encoded, ts, blind_writes));
             self.in_slices(&encoded, |encoded| self.check_inside(&read, encoded)).await?;
-            let work = work.clone();
+            let (work, progress) = (work.clone(), mvcc::txn::command::Progress::default());
             let execute = move |view: &RegionView| {
                 let reader = reader(view).with_pessimistic_locks(&locks).with_newest_ts(newest_ts);
-                let reader = reader.with_record_bound(bound.as_ref());
+                let reader = reader.with_record_bound(bound.as_ref()).with_progress(&progress);
                 match work(&reader).map(Box::new) {
                     Err(TxnError::Read(error)) => Err(error),
                     // `met_stored_lock`: the command found a lock in the engine. `overwritten_commit_ts`: the newest
