@@ -53,15 +53,51 @@ impl PeerState {
         ctx.verdicts.borrow().allows_snapshot(region, store(from), store(to))
     }
 
-    /// Returns whether this leader may change its region to `next`. An outvoted leader keeps all that could succeed it.
+    /// Returns whether this leader may change its region to `next`. An outvoted leader keeps all that could succeed it,
+    /// or could send the trusted data to those that will.
     pub(crate) fn allows_peers(&self, ctx: &ShardContext, next: &Region) -> bool {
         let peers = &self.meta.region.peers;
-        let role = |peer: &Peer| next.peers.iter().find(|other| other.id == peer.id).map(Peer::role);
-        let removed: Vec<u64> = peers.iter().filter(|peer| role(peer).is_none()).map(|peer| peer.store_id).collect();
-        let is_lost_successor = |peer: &Peer| {
-            !self.is_outvoted(peer.id) && peer.role() == PeerRole::Voter && role(peer) != Some(PeerRole::Voter)
+        let removed: Vec<u64> =
+            peers.iter().filter(|peer| role_in(next, peer).is_none()).map(|peer| peer.store_id).collect();
+        let is_needed = |peer: &Peer| {
+            !self.is_outvoted(peer.id) && is_lost(peer, next, self.responsive_followers().any(|id| id == peer.id))
         };
         ctx.verdicts.borrow().allows_removal(&self.meta.region, &removed)
-            && !(self.is_outvoted(self.meta.peer.id) && peers.iter().any(is_lost_successor))
+            && !(self.is_outvoted(self.meta.peer.id) && peers.iter().any(is_needed))
+    }
+}
+
+fn role_in(region: &Region, peer: &Peer) -> Option<PeerRole> {
+    region.peers.iter().find(|other| other.id == peer.id).map(Peer::role)
+}
+
+/// Returns whether `peer` can lead or send a snapshot now, and no longer can in `next`. The trusted voters may all be
+/// too far behind, and an outvoted leader sends them no snapshot. A learner is then the only source of a rebuild.
+fn is_lost(peer: &Peer, next: &Region, is_responsive: bool) -> bool {
+    match peer.role() {
+        PeerRole::Voter => role_in(next, peer) != Some(PeerRole::Voter),
+        _ => is_responsive && role_in(next, peer).is_none(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outvoted_leader_keeps_a_voter_and_a_responsive_learner() {
+        use PeerRole::{Learner, Voter};
+        let peer = |role: PeerRole| Peer { id: 1, role: role as i32, ..Peer::default() };
+        for (before, after, is_responsive, expected) in [
+            (Voter, None, false, true),
+            (Voter, Some(Learner), true, true),
+            (Voter, Some(Voter), true, false),
+            (Learner, None, true, true),
+            (Learner, None, false, false),
+            (Learner, Some(Voter), true, false),
+        ] {
+            let next = Region { peers: Vec::from_iter(after.map(peer)), ..Region::default() };
+            assert_eq!(is_lost(&peer(before), &next, is_responsive), expected, "{before:?} {after:?} {is_responsive}");
+        }
     }
 }
