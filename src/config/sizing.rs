@@ -160,6 +160,14 @@ impl Sizing {
             ));
         }
         self.shard.range_cache.bytes_max = self.range_cache_bytes / shards;
+        let useful_bytes = 4 * self.shard.range_cache.run_bytes as u64 * shards;
+        if config.range_cache.is_some_and(|bytes| (1..useful_bytes).contains(&bytes)) {
+            self.warnings.push(format!(
+                "basalt.range-cache is {}, but {shards} shards need at least {} to cache ranges; raise it, or set it to 0",
+                format_size(ranges),
+                format_size(useful_bytes)
+            ));
+        }
         self.shard.verifies_caches = config.verify_caches;
         self.block_cache_bytes = blocks;
         self.shard.row_cache_bytes = rows / shards;

@@ -11,6 +11,10 @@ use mvcc::runs::Miss;
 
 /// The most ranges of one generation.
 const RANGES_MAX: usize = 2048;
+/// The size of their bounds, which the cache's limit does not cover.
+const BOUNDS_BYTES_MAX: usize = 256 << 10;
+/// A range with longer bounds is not cached. A client may send a bound of any size.
+const RANGE_BOUNDS_BYTES_MAX: usize = 8 << 10;
 /// The most ranges of one generation that a miss is compared with.
 const MATCHES_MAX: usize = 64;
 /// A range of at most this many entries is loaded whole, even if only a part is read again.
@@ -27,6 +31,8 @@ pub(super) struct SeenRanges {
     generations: [BTreeMap<Vec<u8>, Seen>; 2],
     /// The size of the data in the ranges of the newer generation.
     bytes: u64,
+    /// The size of their bounds.
+    bounds_bytes: usize,
 }
 
 struct Seen {
@@ -37,6 +43,9 @@ struct Seen {
 impl SeenRanges {
     /// Records `miss`, and returns the ranges that it shows to be read again.
     pub(super) fn record(&mut self, miss: &Miss, cache_bytes: u64) -> Vec<KeyRange> {
+        if bounds_bytes(miss) > RANGE_BOUNDS_BYTES_MAX {
+            return Vec::new();
+        }
         let (mut again, mut is_known) = (Vec::new(), false);
         for seen in &mut self.generations {
             let before = seen.range::<[u8], _>((Bound::Unbounded, Bound::Excluded(&miss.lower[..]))).next_back();
@@ -69,10 +78,33 @@ impl SeenRanges {
     /// Records that the range of `miss` was read once.
     pub(super) fn insert(&mut self, miss: Miss, cache_bytes: u64) {
         let [newer, older] = &mut self.generations;
-        if self.bytes >= cache_bytes || newer.len() >= RANGES_MAX {
-            (*older, self.bytes) = (std::mem::take(newer), 0);
+        if self.bytes >= cache_bytes || newer.len() >= RANGES_MAX || self.bounds_bytes >= BOUNDS_BYTES_MAX {
+            (*older, self.bytes, self.bounds_bytes) = (std::mem::take(newer), 0, 0);
         }
+        self.bounds_bytes += bounds_bytes(&miss);
         self.bytes += miss.bytes.max(miss.entries * ENTRY_BYTES_MIN);
         newer.insert(miss.lower, Seen { upper: miss.upper, is_short: miss.entries <= SHORT_ENTRIES_MAX });
+    }
+}
+
+fn bounds_bytes(miss: &Miss) -> usize {
+    miss.lower.len() + miss.upper.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_bounds_take_little_memory() {
+        for (len, is_recorded) in [(3000, true), (100_000, false)] {
+            let mut seen = SeenRanges::default();
+            let bound = |number: u32| [&number.to_be_bytes()[..], &vec![0; len]].concat();
+            let miss = |number| Miss { lower: bound(number), upper: bound(number + 1), entries: 20, bytes: 100 };
+            (0..1000).for_each(|number| assert_eq!(seen.record(&miss(number), 1 << 30), []));
+            let ranges = seen.generations.iter().flatten();
+            assert!(ranges.map(|(lower, seen)| lower.len() + seen.upper.len()).sum::<usize>() < 600 << 10);
+            assert_eq!(seen.record(&miss(999), 1 << 30).len(), usize::from(is_recorded));
+        }
     }
 }
