@@ -133,10 +133,11 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::ScanOmitsRangeDeletes => &[Tables, Operators, Outages, ChangeFeeds],
         InjectedBug::RangeDeleteWithoutFence => &[Tables, ChangeFeeds],
         InjectedBug::LogOmitsGaps => &[Tables, Imports, Backups, LogBackup],
-        InjectedBug::RangeCacheIgnoresWrites
-        | InjectedBug::RangeCacheIgnoresPoolWrites
-        | InjectedBug::RangeCacheKeepsRacedLoad
-        | InjectedBug::WriteTimesIgnoreWrites => &[ApiV2, Raw, Tables, Imports],
+        InjectedBug::RangeCacheIgnoresWrites | InjectedBug::RangeCacheIgnoresPoolWrites => {
+            &[ApiV2, Raw, Tables, Imports]
+        }
+        InjectedBug::RangeCacheKeepsRacedLoad => &[Transactions, BackgroundPauses],
+        InjectedBug::WriteTimesIgnoreWrites => &[Transactions],
         InjectedBug::RangeCacheOutlivesPeer => &[ApiV2, Raw, Tables, Operators, Cores, Rebuilds],
         InjectedBug::RangeCacheOutlivesImport => &[ApiV2, Raw, Tables, Imports],
         InjectedBug::RangeCacheOutlivesDestruction => &[Tables, DestroyRange],
