@@ -205,7 +205,7 @@ impl ScanState {
         let (mut indexes, entries_max) =
             (rows.find(piece.lower, piece.upper), self.entries_visited.saturating_add(entries as u64));
         while let Some(index) = if piece.reverse { indexes.next_back() } else { indexes.next() } {
-            let (key, stored) = rows.get(index);
+            let (key, stored) = rows.get_and_prefetch(index, piece.reverse);
             self.entries_visited += 1;
             if let Some(user_key) = self.reader.mode.decode_key(key) {
                 self.push_if_alive(&user_key, stored)?;

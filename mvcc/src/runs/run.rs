@@ -9,6 +9,10 @@ use bytes::Bytes;
 /// The memory of a run beyond its rows and bounds: the struct, its allocations' headers, and its entry in the map.
 const OVERHEAD_BYTES: usize = 256;
 
+const CACHE_LINE_BYTES: usize = 64;
+/// A scan prefetches this far ahead, and at most this much for each row.
+const PREFETCH_BYTES: usize = 2 << 10;
+
 /// The newest values of all keys in a range.
 #[derive(Debug)]
 pub struct Run {
@@ -104,9 +108,23 @@ impl Rows {
         self.data.len() + size_of_val(&self.ends[..])
     }
 
+    /// Like [`get`](Self::get), for a scan. Starts to fetch as many bytes further on, since few runs are in the CPU's caches.
+    #[inline]
+    pub(crate) fn get_and_prefetch(&self, index: usize, reverse: bool) -> (&[u8], &[u8]) {
+        let (key, value) = self.get(index);
+        let (end, len) = (self.ends[index][1] as usize, key.len() + value.len());
+        let ahead =
+            if reverse { (end - len).saturating_sub(PREFETCH_BYTES) } else { end - len + len.max(PREFETCH_BYTES) };
+        let rest = self.data.get(ahead..).unwrap_or_default();
+        for byte in rest[..rest.len().min(len).min(PREFETCH_BYTES)].iter().step_by(CACHE_LINE_BYTES) {
+            branches::prefetch_read_data::<_, 0>(byte);
+        }
+        (key, value)
+    }
+
     /// Returns the key and the value of a row.
     #[inline]
-    pub(crate) fn get(&self, index: usize) -> (&[u8], &[u8]) {
+    fn get(&self, index: usize) -> (&[u8], &[u8]) {
         let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous][1]) as usize;
         let [middle, end] = self.ends[index].map(|offset| offset as usize);
         (&self.data[start..middle], &self.data[middle..end])

@@ -140,7 +140,7 @@ impl<'a, V: ReadView, S: Sink> Span<'a, V, S> {
     fn read_rows(&mut self, rows: &Rows, piece: &Piece<'_>) -> Result<Option<Vec<u8>>, ReadError> {
         let mut indexes = rows.find(piece.lower, piece.upper);
         while let Some(index) = if piece.reverse { indexes.next_back() } else { indexes.next() } {
-            let (encoded, value) = rows.get(index);
+            let (encoded, value) = rows.get_and_prefetch(index, piece.reverse);
             self.reader.step()?;
             self.push(encoded, value)?;
             if self.limit.is_reached(self.out, self.reader.work()) {
