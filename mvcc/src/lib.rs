@@ -11,6 +11,7 @@ mod encoded_pairs;
 mod gc_metadata;
 mod modify;
 pub mod raw;
+pub mod run_loader;
 pub mod runs;
 mod step;
 pub mod txn;

@@ -20,7 +20,7 @@ pub struct RawReader {
 }
 
 impl RawReader {
-    /// Returns whether scans can read [`RunKind::Raw`](crate::runs::RunKind::Raw).
+    /// Returns whether scans can read cached runs.
     pub fn can_use_runs(self) -> bool {
         self.cf == Cf::Default
     }

@@ -8,10 +8,9 @@
 //!
 //! A *run* holds the newest value of every key in its range, so a scan knows that nothing lies between its rows. It
 //! never changes. A scan divides its range into *pieces*, reads the gaps from the engine, and reports them as *misses*.
-//! Locks and TTLs are checked as for rows from the engine. The shard decides what to [`load`], and drops a run when its
-//! range changes.
+//! Locks and TTLs are checked as for rows from the engine. The shard decides what to [load](crate::run_loader), and
+//! drops a run when its range changes.
 
-mod load;
 mod run;
 mod usage;
 
@@ -21,12 +20,11 @@ use std::sync::Arc;
 use base::{TimeStamp, keys};
 use bytes::Bytes;
 
-pub use load::{LoadLimits, RunKind, is_current, load};
 pub(crate) use run::Rows;
 pub use run::Run;
 pub use usage::{Miss, RunUsage};
 
-/// Disjoint runs of one [`RunKind`]. A clone takes constant time, and does not see later changes.
+/// Disjoint runs of one kind. A clone takes constant time, and does not see later changes.
 #[derive(Clone, Default)]
 pub struct Runs {
     by_lower: imbl::OrdMap<Bytes, Arc<Run>>,

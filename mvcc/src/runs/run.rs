@@ -28,7 +28,7 @@ pub struct Run {
 }
 
 impl Run {
-    pub(super) fn new((lower, upper): (Bytes, Bytes), mut rows: Option<Rows>, valid_from: TimeStamp, now: u32) -> Run {
+    pub(crate) fn new((lower, upper): (Bytes, Bytes), mut rows: Option<Rows>, valid_from: TimeStamp, now: u32) -> Run {
         if let Some(Rows { data, ends }) = &mut rows {
             // Copies, because an allocator may leave a shrunken buffer at its old size.
             (*data, *ends) = (data.clone(), ends.clone());
@@ -78,7 +78,7 @@ impl Run {
         Some(rows)
     }
 
-    pub(super) fn contents(&self) -> Option<(&Rows, TimeStamp)> {
+    pub(crate) fn contents(&self) -> Option<(&Rows, TimeStamp)> {
         self.rows.as_ref().map(|rows| (rows, self.valid_from))
     }
 }
@@ -92,7 +92,7 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
-    pub(super) fn push(&mut self, key: &[u8], value: &[u8]) {
+    pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) {
         let ends = [key, value].map(|part| {
             self.data.extend_from_slice(part);
             u32::try_from(self.data.len()).expect("a run is far below 4 GiB")
@@ -100,7 +100,7 @@ impl Rows {
         self.ends.push(ends);
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.ends.len()
     }
 
@@ -130,7 +130,7 @@ impl Rows {
         (&self.data[start..middle], &self.data[middle..end])
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         (0..self.len()).map(|index| self.get(index))
     }
 

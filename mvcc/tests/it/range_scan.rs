@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use base::Prng;
 use bytes::Bytes;
-use mvcc::runs::RunKind;
+use mvcc::run_loader::RunKind;
 use mvcc::txn::{Isolation, Lock, LockKind, Pairs, RangeScan, ReadOptions, Reader, ScanRange, TimeStamp, TxnError};
 use mvcc::txn::{Scan, ScanRequest, WriteKind, WriteRecord, get, key};
 use mvcc::{Cf, Cursors, Modify, ReadError, raw::Step};

@@ -4,7 +4,7 @@ use crate::raw_support::{RawModel, View, decoded, reader};
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, ScanOptions, ScanState, Step, get};
-use mvcc::runs::RunKind;
+use mvcc::run_loader::RunKind;
 use mvcc::{Cf, Cursors, ReadError};
 
 const SEEDS: u64 = 900;

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use mvcc::raw::{RawMode, Step};
-use mvcc::runs::{LoadLimits, Run, RunKind, Runs, is_current, load};
+use mvcc::run_loader::{LoadLimits, RunKind, is_current, load};
+use mvcc::runs::{Run, Runs};
 use mvcc::txn::{ReadOptions, Scan, ScanRequest, TimeStamp, WriteKind, WriteRecord, key};
 use mvcc::{Cf, Cursors};
 

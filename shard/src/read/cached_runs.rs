@@ -7,7 +7,8 @@ use base::{RegionId, keys};
 use engine::rocks::CacheReservation;
 use engine::{RegionView, Tier};
 use executor::Class;
-use mvcc::runs::{self, LoadLimits, Run, RunKind, RunUsage};
+use mvcc::run_loader::{self, LoadLimits, RunKind};
+use mvcc::runs::{Run, RunUsage};
 
 use crate::peer::Phase;
 use crate::state::range_cache::Load;
@@ -60,12 +61,12 @@ fn now_secs() -> u32 {
 
 fn start_loader(shard: &Rc<Shard>) {
     if !std::mem::replace(&mut shard.range_cache().has_loader, true) {
-        executor::spawn_local(Class::Background, run_loader(shard.clone()));
+        executor::spawn_local(Class::Background, load_wanted(shard.clone()));
     }
 }
 
 /// Loads the wanted ranges, one job at a time, and keeps the reservation at the size of the cache.
-async fn run_loader(shard: Rc<Shard>) {
+async fn load_wanted(shard: Rc<Shard>) {
     let create = || Arc::new(shard.ctx.engine.cache_reservation());
     let reservation = shard.range_cache().reservation.get_or_insert_with(create).clone();
     let ignores_changes = shard.ctx.config.is_injected(InjectedBug::RangeCacheKeepsRacedLoad);
@@ -112,7 +113,7 @@ async fn read_runs(shard: &Shard, load: &Load, reservation: Arc<CacheReservation
     let runs = snapshot.read(move |snapshot| {
         let view = RegionView::new(snapshot.clone(), Tier::Disk, lower.clone(), upper.clone()).fill_cache(false);
         let limits = LoadLimits { run_bytes, until: &until, bytes_min, bytes_max };
-        let runs = runs::load(&view, kind, (&lower, &upper), limits, now);
+        let runs = run_loader::load(&view, kind, (&lower, &upper), limits, now);
         reservation.resize(cached_bytes + runs.iter().map(Run::bytes).sum::<u64>());
         runs
     });
@@ -129,7 +130,7 @@ fn verify(shard: &Shard, region: RegionId, kind: RunKind, range: (&[u8], &[u8]))
     let view = RegionView::new(snapshot, Tier::Disk, start.clone(), end.clone()).fill_cache(false);
     for run in runs.overlapping(lower, upper).filter(|run| run.overlaps(start, end)) {
         assert!(
-            runs::is_current(run, &view, kind),
+            run_loader::is_current(run, &view, kind),
             "the range cache differs from the engine in region {region}: {kind:?} run from {:?} to {:?}",
             run.lower(),
             run.upper()

@@ -8,7 +8,8 @@ use std::rc::Rc;
 use base::Prng;
 use bytes::Bytes;
 use mvcc::raw::{RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step};
-use mvcc::runs::{LoadLimits, RunKind, RunView, Runs, load};
+use mvcc::run_loader::{LoadLimits, RunKind, load};
+use mvcc::runs::{RunView, Runs};
 use mvcc::{Cf, Cursor, EncodedPairs, ReadError, ReadView};
 
 /// The entries of each CF, and optional fault injection.

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
-use mvcc::runs::RunKind;
+use mvcc::run_loader::RunKind;
 use mvcc::{Cf, EncodedPairs, ReadError};
 use proto::kvrpcpb::{self as kv, Context};
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coprocessor::Task;
 use executor::{Class, PoolDrop};
 use mvcc::raw::Step;
-use mvcc::runs::RunKind;
+use mvcc::run_loader::RunKind;
 use mvcc::txn::{ReadOptions, TimeStamp, TxnError, key};
 use mvcc::{Cursors, ReadError};
 use proto::coprocessor as cop;

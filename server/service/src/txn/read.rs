@@ -3,7 +3,7 @@
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::ReadError;
-use mvcc::runs::RunKind;
+use mvcc::run_loader::RunKind;
 use mvcc::txn::command::{StartTsSearch, mvcc_by_key};
 use mvcc::txn::{self, Isolation, LockFilter, LockScan, ReadOptions, Scan, ScanRequest, TimeStamp, TxnError, key};
 use proto::kvrpcpb as kv;

@@ -18,7 +18,8 @@ use bytes::Bytes;
 use engine::rocks::CacheReservation;
 use engine::{BatchOp, EncodedBatch};
 use mvcc::Cf;
-use mvcc::runs::{Miss, Run, RunKind, RunView, Runs};
+use mvcc::run_loader::RunKind;
+use mvcc::runs::{Miss, Run, RunView, Runs};
 
 pub(crate) use self::seen::KeyRange;
 use self::seen::SeenRanges;

@@ -1,7 +1,7 @@
 use engine::sim::{SimEngine, SimEngineDisk};
 use engine::{Engine, RegionView, Tier, WriteMode};
 use mvcc::raw::{RawMode, RawRange, RawReader, ScanOptions, ScanState, Step};
-use mvcc::runs::{LoadLimits, load};
+use mvcc::run_loader::{LoadLimits, load};
 
 use super::*;
 

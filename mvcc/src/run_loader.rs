@@ -3,8 +3,8 @@
 use base::{TimeStamp, keys};
 use bytes::Bytes;
 
-use super::{Rows, Run};
 use crate::raw::RawMode;
+use crate::runs::{Rows, Run};
 use crate::txn::{ReadOptions, Reader, STEPS_BEFORE_SEEK, Sink, Span, SpanLimit, TxnError, key};
 use crate::view::PAST_VERSIONS;
 use crate::{Cf, Cursor, Cursors, ReadError, ReadView};
