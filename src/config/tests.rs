@@ -318,7 +318,7 @@ fn settings_that_do_not_fit_are_reported_with_figures() {
         ("memory-usage-limit = '1TiB'", "196608MiB is used instead"),
         ("raftstore.raft-entry-max-size = '3GiB'", "the maximum is 128MiB"),
         ("storage.block-cache.capacity = '1GiB'\nbasalt.range-cache = '1GiB'", "768MiB is used instead"),
-        ("basalt.range-cache = '100KiB'", "need at least 128KiB"),
+        ("basalt.range-cache = '100KiB'", "need at least 131072B"),
     ] {
         let warnings = size_for(text, LARGE, 1).expect(text).warnings;
         assert!(warnings.iter().any(|warning| warning.contains(expected)), "{text}: {warnings:?}");

@@ -42,14 +42,20 @@ def test_a_read_of_many_ranges_ends_at_its_deadline(client, key, method):
     }
     request = client.filled(requests[method])
     request.context.max_execution_duration_ms = 30
-    work = {"RawBatchScan": "basalt_core_engine_seeks_total", "RawChecksum": "basalt_core_blocking_total"}[method]
-    before = client.store.metric(work)
+
+    def ranges_read():
+        metric = client.store.metric
+        if method == "RawChecksum":
+            return metric("basalt_core_blocking_total")
+        return metric("basalt_core_engine_seeks_total") + metric("basalt_shard_range_cache_rows_total") / 200
+
+    before = ranges_read()
     assert "deadline" in region_error(client.store.ask(request), "server_is_busy").server_is_busy.reason
-    after = client.store.metric(work)
+    after = ranges_read()
     request.context.max_execution_duration_ms = 0
     del request.ranges[100:]
     assert not client.store.ask(request).HasField("region_error")
-    whole = (client.store.metric(work) - after) * len(ranges) / 100
+    whole = (ranges_read() - after) * len(ranges) / 100
     assert after - before < whole / 2
 
 
