@@ -118,7 +118,10 @@ impl Cluster {
             let old_leader = self.hot_key_leader().map_or(0, |leader| leader.node);
             let node = self.nodes[old_leader].sim;
             self.sim.slow_pool(node, STALL);
-            let pending = self.send(client, &key, prewrite(slice::from_ref(&key), start_ts));
+            // A put may pass its conflict check without a read.
+            let mut insert = prewrite(slice::from_ref(&key), start_ts);
+            insert.mutations[0].op = kv::Op::Insert as i32;
+            let pending = self.send(client, &key, insert);
             self.sim.run_for(Duration::from_millis(10));
             self.change_leader();
             let (writer, request) = (client.clone(), one_pc_prewrite(&[key], self.timestamp(client)));
