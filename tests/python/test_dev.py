@@ -113,7 +113,10 @@ def test_a_closed_output_does_not_end_the_cluster(tmp_path):
 
 
 def test_perf_names_a_frozen_store(tmp_path):
-    with dev(tmp_path) as about, stopped(about["nodes"][0]["pid"]):
+    with dev(tmp_path) as about:
+        # PD knows the leader only after its first heartbeat.
+        Ctl(about["pd"])("put", "hello", "world")
         command = [binary(), "perf", "run", "get", "--pd", about["pd"], "--keys=100", "--seconds=1"]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+        with stopped(about["nodes"][0]["pid"]):
+            done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
         assert done.returncode == 1 and f"store {about['nodes'][0]['store_id']};" in done.stderr
