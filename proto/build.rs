@@ -5,6 +5,8 @@
 
 #[path = "build/commands.rs"]
 mod commands;
+#[path = "build/omitted.rs"]
+mod omitted;
 #[path = "build/services.rs"]
 mod services;
 
@@ -22,6 +24,7 @@ include!("build/secret_messages.rs");
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=protos");
     println!("cargo::rerun-if-changed=build");
+    println!("cargo::rerun-if-changed=omitted-fields.txt");
 
     let files = proto_files(Path::new("protos"))?;
     let descriptors = protox::Compiler::new(["protos"])?.include_imports(true).open_files(files)?.file_descriptor_set();
@@ -32,14 +35,25 @@ fn main() -> Result<(), Box<dyn Error>> {
     let commands = commands::generate(&descriptors).ok_or("tikvpb has no BatchCommandsRequest.Request")?;
     std::fs::write(out_dir.join("commands.rs"), commands)?;
 
-    prost_build::Config::new()
+    let mut config = prost_build::Config::new();
+    let decoders = omitted::generate(&descriptors, &std::fs::read_to_string("omitted-fields.txt")?, &mut config)?;
+    std::fs::write(out_dir.join("omitted.rs"), decoders)?;
+
+    config
+        // The formatter would break the lines that `reorder_attributes` looks for.
+        .format(false)
         .bytes(["."])
         .btree_map(["."])
         // A scan returns thousands of pairs. The error is rare and many times larger than the other fields.
         .boxed(".kvrpcpb.KvPair.error")
         .skip_debug(SECRET_MESSAGES.iter().map(|name| name.replace(".Gcs", ".GCS")))
         .service_generator(Box::new(services::Generator))
-        .compile_fds(descriptors)?;
+        .compile_fds(descriptors.clone())?;
+    for file in &descriptors.file {
+        let path = out_dir.join(format!("{}.rs", file.package()));
+        let source = omitted::reorder_attributes(&std::fs::read_to_string(&path)?);
+        std::fs::write(path, source.ok_or("prost-build's output has changed its form")?)?;
+    }
     Ok(())
 }
 

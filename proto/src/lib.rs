@@ -7,10 +7,12 @@
 //! - Fields that hold `eraftpb` messages are plain bytes, to be decoded with the types of raft-rs.
 //! - Each service, such as `pdpb.PD`, has a handler trait ([`pdpb::Pd`]), an adapter ([`pdpb::PdService`]) and a client
 //!   stub ([`pdpb::PdClient`]). They build on [`rpc`], are independent of the transport, and are not `Send`.
+//! - A request with a field that its message lacks is refused, or counted in [`unknown_fields`].
 //! - [`command`] is a common interface for region requests.
 //! - [`shallow`] reads routing fields without decoding the whole message.
 
 pub mod command;
+mod omitted;
 mod release;
 mod replica;
 pub mod rpc;
@@ -18,6 +20,7 @@ mod secrets;
 pub mod shallow;
 mod watermarks;
 
+pub use omitted::unknown_fields;
 pub use release::{ClusterLevels, Level, Release};
 pub use watermarks::Watermarks;
 

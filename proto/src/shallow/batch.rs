@@ -3,6 +3,7 @@
 //! A batch is `repeated Request requests = 1; repeated uint64 request_ids = 2`, where `Request` is a `oneof` of
 //! messages. Responses have the same layout and field numbers.
 
+use crate::omitted::decoders::tikvpb_BatchCommandsRequest;
 use super::wire::{Fields, Value, delimited_len, put_prefix, varint};
 use super::{ShallowError, tag};
 use crate::kvrpcpb::HealthFeedback;
@@ -51,6 +52,11 @@ pub struct StoreStatus {
 /// [`ShallowError`] if the batch is malformed, the numbers of commands and ids differ, or either exceeds
 /// [`BATCH_COMMANDS_MAX`].
 pub fn batch_commands(request: &Bytes) -> Result<Vec<Command>, ShallowError> {
+    split(request, |number| tikvpb_BatchCommandsRequest::OMITTED.skipped(number))
+}
+
+/// Splits a batch of either direction. `skipped` gets the numbers of its other fields.
+fn split(request: &Bytes, skipped: impl Fn(u32)) -> Result<Vec<Command>, ShallowError> {
     let (count, ids) = count(request)?;
     if count > BATCH_COMMANDS_MAX || ids > BATCH_COMMANDS_MAX {
         return Err(ShallowError::TooMany);
@@ -64,7 +70,7 @@ pub fn batch_commands(request: &Bytes) -> Result<Vec<Command>, ShallowError> {
         match field? {
             (COMMANDS, value) => commands.push(command(request, value.message(COMMANDS)?)?),
             (IDS, value) => each_id(value, |id| ids.push(id))?,
-            _ => {}
+            (number, _) => skipped(number),
         }
     }
     for (command, id) in commands.iter_mut().zip(ids) {
@@ -75,7 +81,7 @@ pub fn batch_commands(request: &Bytes) -> Result<Vec<Command>, ShallowError> {
 
 /// Splits a `BatchCommandsResponse`, for clients. Ignores the load and health fields.
 pub fn batch_responses(response: &Bytes) -> Result<Vec<Command>, ShallowError> {
-    batch_commands(response)
+    split(response, |_| {})
 }
 
 /// Encodes a `BatchCommandsRequest`, for clients. Tag 0 becomes a request without a command.
