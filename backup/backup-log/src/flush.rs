@@ -35,6 +35,24 @@ impl Flush {
         let deletes = self.range_deletes.iter().map(|delete| (delete.intact_until.unwrap_or(delete.ts), delete.ts));
         files.chain(deletes).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or_default()
     }
+
+    /// Returns the contents of the metadata file `path`.
+    ///
+    /// Until the cluster `is_upgraded`, each range delete is also a gap, so that older readers may skip it.
+    pub fn into_metadata(mut self, path: &str, store: u64, resolved_ts: u64, is_upgraded: bool) -> Bytes {
+        let ((min_ts, max_ts), file_groups) = (self.period(), std::mem::take(&mut self.file_groups));
+        let format = if is_upgraded && !self.range_deletes.is_empty() { FORMAT_WITH_DELETES } else { FORMAT };
+        let metadata = Metadata {
+            store_id: store as i64,
+            resolved_ts,
+            min_ts,
+            max_ts,
+            file_groups,
+            meta_version: MetaVersion::V2.into(),
+            files: Vec::new(),
+        };
+        seal_as(format, path, [metadata.encode_to_vec(), self.encode_to_vec()].concat())
+    }
 }
 
 /// Ends the names of a flush's files. Timestamps would not be unique.
@@ -46,7 +64,7 @@ pub struct FlushId {
     pub number: u64,
 }
 
-/// What the name of a metadata file tells.
+/// What the name of a metadata file of a native task tells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataName {
     /// The flush.
@@ -70,33 +88,6 @@ impl FlushId {
         let time = jiff::Timestamp::from_millisecond(TimeStamp(group.max_ts).millis() as i64).unwrap_or_default();
         let kind = if group.data_files_info.iter().any(|part| part.is_meta) { "schema-meta/" } else { "" };
         format!("v1/{}/{store}/{kind}{}-{index}-{self}.log", time.strftime("%Y%m%d/%H"), group.min_ts)
-    }
-
-    /// Returns the path and the contents of the metadata file. `highest` is for [`MetadataName::max_ts`].
-    ///
-    /// Until the cluster `is_upgraded`, each range delete is also a gap, so that older readers may skip it.
-    pub fn metadata(
-        self,
-        store: u64,
-        (resolved_ts, highest): (u64, u64),
-        mut flush: Flush,
-        is_upgraded: bool,
-    ) -> (String, Bytes) {
-        let ((min_ts, max_ts), file_groups) = (flush.period(), std::mem::take(&mut flush.file_groups));
-        let format = if is_upgraded && !flush.range_deletes.is_empty() { FORMAT_WITH_DELETES } else { FORMAT };
-        let (path, meta_version) =
-            (MetadataName { id: self, min_ts, max_ts: highest }.to_string(), MetaVersion::V2.into());
-        let metadata = Metadata {
-            store_id: store as i64,
-            resolved_ts,
-            min_ts,
-            max_ts,
-            file_groups,
-            meta_version,
-            files: Vec::new(),
-        };
-        let contents = seal_as(format, &path, [metadata.encode_to_vec(), flush.encode_to_vec()].concat());
-        (path, contents)
     }
 }
 

@@ -3,6 +3,7 @@
 //! A *flush* is some data files and one metadata file, in TiKV's format. A *part* is a section of a data file that is
 //! compressed and encrypted by itself. The log of a native task also has an [`Index`]. See docs/internals/log-backup.md.
 
+mod br_name;
 mod checkpoints;
 mod data_file;
 mod flush;
@@ -13,6 +14,7 @@ mod part;
 mod sealed;
 mod version;
 
+pub use br_name::br_metadata_path;
 pub use cdc::RangeDelete;
 pub use checkpoints::Checkpoints;
 pub use data_file::{DataFile, read_rows};

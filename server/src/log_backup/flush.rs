@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use backup_log::{DataFile, Flush, FlushId, Gap, Index, Keys, RangeDelete};
+use backup_log::{DataFile, Flush, FlushId, Gap, Index, Keys, MetadataName, RangeDelete, br_metadata_path};
 use base::metrics::add;
 use executor::Class;
 use external_storage::{Storage, random_iv};
@@ -151,9 +151,10 @@ impl Flusher<'_> {
         let flush = Flush { file_groups: groups, range_deletes, earlier_max_ts: Some(self.highest), crcs };
         self.highest = self.highest.max(flush.period().1);
         let is_upgraded = run.host.node.resources.version_gate.may_send(proto::Level::V0_4);
-        let (highest, pending, attempts) = (self.highest, RefCell::new(pending), std::cell::Cell::new(0));
-        let (path, metadata) = executor::blocking(Class::Background, move || {
-            id.metadata(store, (resolved_ts, highest), flush, is_upgraded)
+        let (path, pending, attempts) =
+            (self.metadata_path(&flush).await, RefCell::new(pending), std::cell::Cell::new(0));
+        let (metadata, path) = executor::blocking(Class::Background, move || {
+            (flush.into_metadata(&path, store, resolved_ts, is_upgraded), path)
         })
         .await;
         let upload = async || {
@@ -168,6 +169,16 @@ impl Flusher<'_> {
         self.next.number += 1;
         executor::blocking(Class::Background, move || drop(batches)).await;
         attempts.get() > 1
+    }
+
+    /// Names the metadata of the next flush for the tool that has started the task, which alone reads the log.
+    async fn metadata_path(&self, flush: &Flush) -> String {
+        let run = self.run;
+        if run.task.is_native() {
+            return MetadataName { id: self.next, min_ts: flush.period().0, max_ts: self.highest }.to_string();
+        }
+        let flush_ts = run.retry(Activity::Flush, async || Ok(run.client.pd.timestamps(1).await?)).await;
+        br_metadata_path(flush_ts, run.store(), flush)
     }
 
     async fn encode(&self, batches: &[Arc<[Chunk]>]) -> Outcome<(Vec<DataFile>, Vec<RangeDelete>)> {
