@@ -7,7 +7,7 @@ use mvcc::Cf;
 use mvcc::backup::{RawSelection, Selection, TxnSelection};
 use mvcc::raw::{RawMode, RawReader};
 use mvcc::txn::TimeStamp;
-use proto::backup::{BackupMode, BackupRequest, ClusterIdError, CompressionType};
+use proto::backup::{BackupMode, BackupRequest, ClusterIdError, CompressionType, SortedSubRanges};
 use proto::kvrpcpb::{ApiVersion, Context, KeyRange, RequestOrigin};
 use shard::RegionError;
 
@@ -71,13 +71,23 @@ fn invalid(why: impl std::fmt::Display) -> BackupError {
 
 fn ranges(request: &BackupRequest) -> Result<Vec<KeyRange>, BackupError> {
     let whole = || vec![KeyRange { start_key: request.start_key.clone(), end_key: request.end_key.clone() }];
-    let ranges = if request.sub_ranges.is_empty() { whole() } else { request.sub_ranges.clone() };
+    // The ranges of a group may share a file, but need not.
+    let ranges = match &request.sorted_sub_ranges_groups[..] {
+        [] if request.sub_ranges.is_empty() => whole(),
+        [] => request.sub_ranges.clone(),
+        groups if groups.iter().all(is_sorted) => groups.iter().flat_map(|group| group.sub_ranges.clone()).collect(),
+        _ => return Err(invalid("each of sorted_sub_ranges_groups must have ranges that ascend and do not overlap")),
+    };
     match ranges.iter().find(|range| !range.end_key.is_empty() && range.start_key > range.end_key) {
         Some(range) => {
             Err(invalid(format!("the range from {} ends before it starts", base::redact::Quoted(&range.start_key))))
         }
         None => Ok(ranges),
     }
+}
+
+fn is_sorted(SortedSubRanges { sub_ranges }: &SortedSubRanges) -> bool {
+    !sub_ranges.is_empty() && sub_ranges.is_sorted_by(|a, b| !a.end_key.is_empty() && a.end_key <= b.start_key)
 }
 
 fn compression(requested: i32) -> Result<BackupCompression, BackupError> {

@@ -205,6 +205,13 @@ fn raw_backups_of_every_api_version_match_the_stores_checksum() {
             assert_eq!((responses.len(), sums(&responses).2), (3, 3 * (prefix.len() as u64 + 1009)));
             assert_eq!(responses[0].files[0].start_key, [prefix, &responses[0].start_key].concat());
             assert_eq!(responses[0].api_version, ApiVersion::V2 as i32);
+
+            // Groups replace both other ways to name ranges.
+            let groups = [request.sub_ranges.clone(), vec![range("r\0\0\0k0010", "r\0\0\0k0020")]];
+            let sorted_sub_ranges_groups = groups.map(|sub_ranges| pb::SortedSubRanges { sub_ranges }).into();
+            let sub_ranges = vec![range("r\0\0\0k0200", "r\0\0\0k0300")];
+            let request = BackupRequest { sorted_sub_ranges_groups, sub_ranges, ..request };
+            assert_eq!(sums(&back_up(&node.tikv, &request).await).1, 13);
         });
     }
 }
@@ -232,11 +239,17 @@ fn invalid_requests_are_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         let txn = || to_dir(dir.path(), 5);
         let raw = || BackupRequest { is_raw_kv: true, ..txn() };
+        let grouped =
+            |sub_ranges| BackupRequest { sorted_sub_ranges_groups: vec![pb::SortedSubRanges { sub_ranges }], ..txn() };
         let short_key = Some(pb::CipherInfo { cipher_type: 2, cipher_key: bytes("short") });
         for (request, text) in [
             (BackupRequest { cluster_id: node.cluster_id + 1, ..txn() }, "belongs to cluster"),
             (BackupRequest { storage_backend: None, ..txn() }, "names no storage"),
             (BackupRequest { sub_ranges: vec![range("b", "a")], ..txn() }, "ends before it starts"),
+            (grouped(vec![range("b", "a")]), "ends before it starts"),
+            (grouped(vec![range("a", "c"), range("b", "d")]), "ascend and do not overlap"),
+            (grouped(vec![range("a", ""), range("b", "d")]), "ascend and do not overlap"),
+            (grouped(Vec::new()), "must have ranges"),
             (BackupRequest { end_version: 0, ..txn() }, "a timestamp from PD"),
             (BackupRequest { start_version: 6, ..txn() }, "not below start_version"),
             (BackupRequest { end_version: 1 << 62, ..txn() }, "in the future"),
