@@ -88,6 +88,8 @@ pub trait ConfigSource: std::fmt::Debug + Send + Sync {
     fn latency_target(&self) -> std::time::Duration;
     /// Returns the current `basalt.slow-request-threshold`.
     fn slow_request_threshold(&self) -> std::time::Duration;
+    /// Returns a shard's share of the current `storage.flow-control.*-pending-compaction-bytes-limit`.
+    fn pending_limits(&self) -> shard::PendingLimits;
     /// Returns the current `cdc.min-ts-interval`.
     fn cdc_interval(&self) -> std::time::Duration;
     /// Returns the current `log-backup.max-flush-interval`.

@@ -70,6 +70,7 @@ pub use router::relay::{ConnectionOwners, Relay};
 pub use shared::destroyed_ranges::{DestroyedRange, DestroyedRanges};
 pub use shared::disk_usage::{DiskGauge, DiskUsage};
 pub use shared::gap_switch::GapSwitch;
+pub use shared::region_directory::{RegionDirectory, RegionRanges};
 pub use shared::removed_stores::RemovedStores;
 pub use shared::resources::{NodeResources, StorageGauge};
 pub use shared::version_gate::VersionGate;
@@ -85,7 +86,8 @@ pub use state::taps::AppliedWrite;
 pub use state::write::PendingWrite;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
-    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PessimisticConfig, RoundSpacing, ShardConfig, SnapshotConfig,
+    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundSpacing, ShardConfig,
+    SnapshotConfig,
 };
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::injected_bug::InjectedBug;

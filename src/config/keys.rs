@@ -156,12 +156,14 @@ keys! {
     /// rejects them with `ServerIsBusy`.
     #[key("storage.flow-control.l0-files-threshold", "integer")]
     l0_files_threshold: u64 = MaintenanceConfig::default().l0_files_threshold,
-    /// Pending compaction bytes per node at which writes are throttled. Each shard gets an equal share.
+    /// Pending compaction bytes per node at which writes are throttled. Each shard gets an equal share. Can be changed
+    /// at run time.
     #[key("storage.flow-control.soft-pending-compaction-bytes-limit", "size")]
-    soft_pending_bytes: u64 = MaintenanceConfig::default().soft_pending_bytes,
+    soft_pending_bytes: u64 = MaintenanceConfig::default().pending_limits.soft_bytes,
     /// Pending compaction bytes per node at which writes are rejected with `ServerIsBusy`; at least the soft limit.
+    /// Can be changed at run time.
     #[key("storage.flow-control.hard-pending-compaction-bytes-limit", "size")]
-    hard_pending_bytes: u64 = MaintenanceConfig::default().hard_pending_bytes,
+    hard_pending_bytes: u64 = MaintenanceConfig::default().pending_limits.hard_bytes,
 
     /// Disk space that SSTs and Raft logs may use. 0 means the whole disk.
     #[key("raftstore.capacity", "size")]

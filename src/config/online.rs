@@ -17,6 +17,8 @@ const CDC_INTERVAL: &str = "cdc.min-ts-interval";
 const LOG_INTERVAL: &str = "log-backup.max-flush-interval";
 const LATENCY_TARGET: &str = "basalt.latency-target";
 const SLOW_THRESHOLD: &str = "basalt.slow-request-threshold";
+const SOFT_PENDING: &str = "storage.flow-control.soft-pending-compaction-bytes-limit";
+const HARD_PENDING: &str = "storage.flow-control.hard-pending-compaction-bytes-limit";
 
 /// The configuration of a running node.
 #[derive(Debug)]
@@ -49,9 +51,15 @@ impl LiveConfig {
                 LOG_INTERVAL => config.log_backup_interval = parse(key, value)?.log_backup_interval,
                 LATENCY_TARGET => config.latency_target = parse(key, value)?.latency_target,
                 SLOW_THRESHOLD => config.slow_request_threshold = parse(key, value)?.slow_request_threshold,
+                SOFT_PENDING | HARD_PENDING => {
+                    let Config { soft_pending_bytes, hard_pending_bytes, .. } =
+                        parse_pending_limits(&current, changes)?;
+                    (config.soft_pending_bytes, config.hard_pending_bytes) = (soft_pending_bytes, hard_pending_bytes);
+                }
                 _ => bail!(
                     "nothing was changed, because only {LOG_LEVEL}, {CAPACITY}, {RESERVE_SPACE}, {GC_RATIO}, \
-                     {CDC_INTERVAL}, {LOG_INTERVAL}, {LATENCY_TARGET} and {SLOW_THRESHOLD} change at run time: {}",
+                     {CDC_INTERVAL}, {LOG_INTERVAL}, {LATENCY_TARGET}, {SLOW_THRESHOLD}, {SOFT_PENDING} and \
+                     {HARD_PENDING} change at run time: {}",
                     refusal(key)
                 ),
             }
@@ -93,6 +101,10 @@ impl server::ConfigSource for LiveConfig {
     fn slow_request_threshold(&self) -> std::time::Duration {
         self.config().slow_request_threshold
     }
+
+    fn pending_limits(&self) -> shard::PendingLimits {
+        super::sizing::pending_limits(&self.config(), self.sizing.shards)
+    }
 }
 
 /// Says why `key` is not one of those that change at run time.
@@ -107,8 +119,23 @@ fn refusal(key: &str) -> String {
 
 /// Returns the defaults with one key set, after the same checks as in a configuration file.
 pub(super) fn parse(key: &str, value: &Value) -> Result<Config> {
-    let value = toml::Value::try_from(value).with_context(|| format!("invalid {key}"))?;
+    parse_all([(key, value)])
+}
+
+/// Like [`parse`], for both limits of the compaction debt, since each bounds the other.
+fn parse_pending_limits(current: &Config, changes: &Map<String, Value>) -> Result<Config> {
+    let kept = [current.soft_pending_bytes, current.hard_pending_bytes].map(|bytes| Value::from(format!("{bytes}B")));
+    let changed = changes.iter().map(|(key, value)| (canonical(key), value));
+    let changed = changed.filter(|(key, _)| [SOFT_PENDING, HARD_PENDING].contains(key));
+    parse_all([SOFT_PENDING, HARD_PENDING].into_iter().zip(&kept).chain(changed))
+}
+
+/// A later value of a key replaces an earlier one.
+fn parse_all<'a>(settings: impl IntoIterator<Item = (&'a str, &'a Value)>) -> Result<Config> {
     let mut loader = Loader::new(Role::Node);
-    loader.merge_value("nothing was changed", key, Some(value))?;
+    for (key, value) in settings {
+        let value = toml::Value::try_from(value).with_context(|| format!("invalid {key}"))?;
+        loader.merge_value("nothing was changed", key, Some(value))?;
+    }
     loader.finish()
 }

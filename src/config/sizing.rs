@@ -35,6 +35,7 @@ const SST_BYTES: u64 = 32 * MIB;
 #[allow(missing_docs, reason = "the field names say it all")]
 pub struct Sizing {
     pub cores: usize,
+    pub shards: u64,
     pub budget: MemoryBudget,
     pub block_cache_bytes: u64,
     /// The part of the block cache that the range caches of all shards may take.
@@ -94,6 +95,7 @@ impl Sizing {
         };
         let mut sizing = Sizing {
             cores,
+            shards,
             budget: MemoryBudget { total_bytes, parts: Vec::new() },
             block_cache_bytes: 0,
             range_cache_bytes: 0,
@@ -359,6 +361,13 @@ fn service_config(config: &Config, shards: u64) -> ServiceConfig {
     }
 }
 
+/// Returns one shard's share of the limits of the compaction debt.
+pub(super) fn pending_limits(config: &Config, shards: u64) -> shard::PendingLimits {
+    let [soft_bytes, hard_bytes] =
+        [config.soft_pending_bytes, config.hard_pending_bytes].map(|bytes| bytes.div_ceil(shards));
+    shard::PendingLimits { soft_bytes, hard_bytes }
+}
+
 /// Returns the settings of one of `shards` shards, with the default memory limits.
 fn shard_config(config: &Config, shards: u64) -> ShardConfig {
     ShardConfig {
@@ -412,8 +421,7 @@ fn shard_config(config: &Config, shards: u64) -> ShardConfig {
                 .unwrap_or(MaintenanceConfig::default().scrub_bytes_per_second)
                 .div_ceil(shards),
             scrub_keeps_interval: config.scrub_bytes_per_second.is_none(),
-            soft_pending_bytes: config.soft_pending_bytes.div_ceil(shards),
-            hard_pending_bytes: config.hard_pending_bytes.div_ceil(shards),
+            pending_limits: pending_limits(config, shards),
         },
         pessimistic: PessimisticConfig {
             pipelined: config.pipelined_locks,

@@ -278,7 +278,7 @@ fn a_large_machine_keeps_the_defaults_of_a_shard() {
     assert_eq!(sizing.service.response_bytes, server::ServiceConfig::default().response_bytes);
     assert_eq!((sizing.log.segment_bytes, sizing.server.core_inbound_bytes), (16 * MIB, 512 * MIB));
     assert_eq!((sizing.cores, sizing.background_jobs, sizing.block_cache_bytes >> 30), (16, 16, 76));
-    assert_eq!(sizing.shard.maintenance.soft_pending_bytes, 12 << 30);
+    assert_eq!(sizing.shard.maintenance.pending_limits.soft_bytes, 12 << 30);
     assert!(sizing.warnings.is_empty(), "{:?}", sizing.warnings);
 }
 
@@ -467,6 +467,29 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
         assert!(document.pointer(&format!("/{}", key.name.replace('.', "/"))).is_some(), "{}", key.name);
     }
     assert!(!document.to_string().contains("null"), "{document}");
+}
+
+#[test]
+fn a_limit_of_the_compaction_debt_is_checked_against_the_current_other_one() {
+    use server::ConfigSource as _;
+    let (_layer, log) = crate::logging::LogFilter::new(tracing_subscriber::EnvFilter::new("info"));
+    let sizing = sized(&Config::default());
+    let (shards, live) = (sizing.shards, LiveConfig::new(Config::default(), sizing, log));
+    let update = |limits: &[(&str, &str)]| {
+        let key = |kind| format!("storage.flow-control.{kind}-pending-compaction-bytes-limit");
+        live.update(&limits.iter().map(|(kind, size)| (key(*kind), json!(size))).collect()).map(drop)
+    };
+    let shares = |soft: u64, hard: u64| shard::PendingLimits {
+        soft_bytes: (soft << 30).div_ceil(shards),
+        hard_bytes: (hard << 30).div_ceil(shards),
+    };
+    assert!(update(&[("soft", "2TiB")]).is_err_and(|error| error.contains("must not be below")));
+    assert_eq!(live.pending_limits(), shares(192, 1024));
+    assert_eq!([update(&[("hard", "4TiB")]), update(&[("soft", "2TiB")])], [Ok(()), Ok(())]);
+    assert!(update(&[("hard", "1TiB")]).is_err());
+    assert_eq!(live.pending_limits(), shares(2048, 4096));
+    assert_eq!(update(&[("hard", "2GiB"), ("soft", "1GiB")]), Ok(()));
+    assert_eq!(live.pending_limits(), shares(1, 2));
 }
 
 #[test]

@@ -182,6 +182,7 @@ impl Status {
                 .map_err(|error| format!("the body is not a JSON object: {error}"))?;
             let limits = source.update(&changes)?;
             *self.node.disk_limits() = limits;
+            self.host.node.resources.set_pending_limits(source.pending_limits());
             let services = &self.node.services;
             services.latency_target.set(source.latency_target());
             services.slow_request_threshold.set(source.slow_request_threshold());

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
+use arc_swap::ArcSwapOption;
 use base::TokenBucket;
 use engine::DiskBudget;
 
@@ -13,9 +14,11 @@ use crate::shared::gap_switch::GapSwitch;
 use crate::shared::gc_backlog::GcBacklog;
 use crate::shared::log_budget::LogBudget;
 use crate::shared::peer_registry::PeerRegistry;
+use crate::shared::region_directory::RegionDirectory;
 use crate::shared::removed_stores::RemovedStores;
 use crate::shared::version_gate::VersionGate;
 use crate::staging::{Downloads, ImportSwitches, Staging};
+use crate::types::PendingLimits;
 
 /// The gauges and rate limiters that all shards of a node share.
 pub struct NodeResources {
@@ -23,6 +26,8 @@ pub struct NodeResources {
     pub disk: DiskGauge,
     /// File sizes and throttling state.
     pub storage: StorageGauge,
+    /// Each shard's limits of the compaction debt, once they have replaced those of its configuration.
+    pub(crate) pending_limits: ArcSwapOption<PendingLimits>,
     /// The number of shards whose Raft log is stalled.
     pub stalls: AtomicUsize,
     /// Whether the Raft log is much slower than on most other stores.
@@ -54,6 +59,8 @@ pub struct NodeResources {
     pub downloads: Downloads,
     /// Whether the gaps of a log backup are recorded.
     pub gap_switch: GapSwitch,
+    /// The key ranges of the regions.
+    pub region_directory: RegionDirectory,
     /// The stores whose Raft messages are refused.
     pub removed_stores: RemovedStores,
     /// The ranges that this store may lack because of `UnsafeDestroyRange`.
@@ -97,6 +104,7 @@ impl NodeResources {
         Arc::new(NodeResources {
             disk,
             storage,
+            pending_limits: ArcSwapOption::empty(),
             stalls,
             is_log_slow: AtomicBool::new(false),
             disk_budget,
@@ -113,6 +121,7 @@ impl NodeResources {
             staging,
             import_switches,
             downloads: Downloads::default(),
+            region_directory: RegionDirectory::default(),
             removed_stores: RemovedStores::default(),
             destroyed_ranges: DestroyedRanges::default(),
             version_gate: VersionGate::default(),
@@ -120,6 +129,11 @@ impl NodeResources {
             liveness,
             log_budget: LogBudget::default(),
         })
+    }
+
+    /// Sets the limits of each shard's compaction debt. They apply from the shard's next poll of its engine.
+    pub fn set_pending_limits(&self, limits: PendingLimits) {
+        self.pending_limits.store(Some(Arc::new(limits)));
     }
 
     /// Sets `gc.ratio-threshold`.

@@ -206,12 +206,19 @@ pub struct MaintenanceConfig {
     /// Level-0 files from which writes are slowed (`storage.flow-control.l0-files-threshold`).
     #[default(20)]
     pub l0_files_threshold: u64,
+    /// The limits of the compaction debt at start-up.
+    pub pending_limits: PendingLimits,
+}
+
+/// Flow control's limits of the compaction debt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
+pub struct PendingLimits {
     /// Compaction debt from which writes are slowed (`storage.flow-control.soft-pending-compaction-bytes-limit`).
     #[default(192 << 30)]
-    pub soft_pending_bytes: u64,
+    pub soft_bytes: u64,
     /// Compaction debt from which writes are refused (`storage.flow-control.hard-pending-compaction-bytes-limit`).
     #[default(1024 << 30)]
-    pub hard_pending_bytes: u64,
+    pub hard_bytes: u64,
 }
 
 /// Node-wide limits for Raft snapshots.

@@ -19,7 +19,9 @@ pub(crate) mod records;
 pub(crate) mod report;
 pub(crate) mod tombstone;
 
-pub(crate) use config::{ApiMode, MaintenanceConfig, MessageFaults, PessimisticConfig, RoundSpacing, ShardConfig};
+pub(crate) use config::{
+    ApiMode, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundSpacing, ShardConfig,
+};
 pub(crate) use error::{
     CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError, busy, engine_failed, flashback_error,
     log_failed,
