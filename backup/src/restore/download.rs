@@ -165,10 +165,12 @@ impl Run<'_> {
     /// Checks that a store is up, so that the other replicas do not download for nothing, and sets its rate limit.
     async fn prepare(&self, store: u64) -> Attempt<()> {
         let client = ImportSstClient::new(self.cluster.channel(store).await?);
-        // Setting the limit restarts the store's token bucket, so it is not repeated for each piece.
+        // Setting the limit restarts the token bucket of a store up to 0.3.0, so it is not repeated for each piece.
         let needs_limit = self.limited_stores.borrow_mut().insert(store);
         let response = if needs_limit {
-            let request = pb::SetDownloadSpeedLimitRequest { speed_limit: self.options.bytes_per_second };
+            // Without a task ID, the limit replaces that of an interrupted run.
+            let speed_limit = self.options.bytes_per_second;
+            let request = pb::SetDownloadSpeedLimitRequest { speed_limit, ..Default::default() };
             client.set_download_speed_limit(call_context(), &request).await.map(drop)
         } else {
             client.get_mode(call_context(), &pb::GetModeRequest {}).await.map(drop)

@@ -62,7 +62,7 @@ pub fn reader(service: &str, method: &str) -> Option<Reader> {
         }
 
         ("backup.Backup", "backup") => reader!(part: BackupRequest => [repeated("backup", &url(part.storage_backend))]),
-        ("import_sstpb.ImportSST", "Download") => {
+        ("import_sstpb.ImportSST", "Download" | "BatchDownload" | "BatchDownloadLatestMVCC") => {
             reader!(file: sst::DownloadRequest => [repeated("restore", &url(file.storage_backend))])
         }
         ("import_sstpb.ImportSST", "Apply") => {

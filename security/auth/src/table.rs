@@ -47,6 +47,10 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
             | "Compact"
             | "SetDownloadSpeedLimit"
             | "Download"
+            | "BatchDownload"
+            | "BatchDownloadLatestMVCC"
+            | "AddForcePartitionRange"
+            | "RemoveForcePartitionRange"
             | "Write"
             | "RawWrite"
             | "MultiIngest"
@@ -65,12 +69,16 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
         ("memberpb.Members", "Change" | "Raft" | "Snapshot") => NODE,
         ("memberpb.Members", "Http") => Relay,
         ("keyspacepb.Keyspace", "LoadKeyspace") => User,
+        ("keyspacepb.Keyspace", "LoadKeyspaceByID") => Message(messages::keyspace_by_id),
         ("keyspacepb.Keyspace", "GetAllKeyspaces" | "WatchKeyspaces") => OPERATOR,
         ("keyspacepb.Keyspace", "UpdateKeyspaceState") => ADMIN_CHANGE,
-        ("resource_manager.ResourceManager", "ListResourceGroups" | "GetResourceGroup" | "AcquireTokenBuckets") => User,
-        ("resource_manager.ResourceManager", "AddResourceGroup" | "ModifyResourceGroup" | "DeleteResourceGroup") => {
-            TIDB_CHANGE
+        ("resource_manager.ResourceManager", "ListResourceGroups") => Message(messages::list_groups),
+        ("resource_manager.ResourceManager", "GetResourceGroup") => Message(messages::get_group),
+        ("resource_manager.ResourceManager", "AcquireTokenBuckets") => Message(messages::acquire_tokens),
+        ("resource_manager.ResourceManager", "AddResourceGroup" | "ModifyResourceGroup") => {
+            ChangeOf(messages::put_group)
         }
+        ("resource_manager.ResourceManager", "DeleteResourceGroup") => ChangeOf(messages::delete_group),
         ("meta_storagepb.MetaStorage", "Get") => Message(messages::meta_get),
         ("meta_storagepb.MetaStorage", "Watch") => Message(messages::meta_watch),
         ("meta_storagepb.MetaStorage", "Put") => Message(messages::meta_put),
@@ -240,6 +248,10 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         (Port::Pd, "GET", ["pd", "api", "v2", "ms", "members", _]) => OPERATOR,
         (Port::Pd, "PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => TIDB_CHANGE,
         (Port::Pd, "POST" | "PUT", ["pd", "api", "v2", "keyspaces", ..]) => ADMIN_CHANGE,
+        (Port::Pd, "GET", ["pd", "api", "v2", "maintenance", ..]) => OPERATOR,
+        (Port::Pd, "PUT" | "DELETE", ["pd", "api", "v2", "maintenance", ..]) => ADMIN_CHANGE,
+        (Port::Pd, "GET", ["pd", "api", "v2", "affinity-groups", ..]) => OPERATOR,
+        (Port::Pd, _, ["pd", "api", "v2", "affinity-groups", ..]) => TIDB_CHANGE,
         (Port::Pd, "GET", ["basalt", "user"]) => User,
         (Port::Pd, "GET", ["basalt", "authorization"]) => ADMIN,
         // Its handler logs the change itself, with the details.

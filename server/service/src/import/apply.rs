@@ -19,7 +19,7 @@ use shard::staging::StagingError;
 use shard::{ApiMode, RegionError};
 
 use super::Importer;
-use super::download::RUNNING_PER_CORE;
+use super::fetch::RUNNING_PER_CORE;
 use crate::types::errors::region_error;
 
 /// The bytes of a part that are read for one write.
@@ -67,6 +67,11 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
     if request.metas.len() != request.rewrite_rules.len() {
         return Err("the request must have files, and one rewrite rule for each".into());
     }
+    let timestamps =
+        |rule: &RewriteRule| [rule.new_timestamp, rule.ignore_after_timestamp, rule.ignore_before_timestamp];
+    if request.rewrite_rules.iter().any(|rule| timestamps(rule) != [0; 3]) {
+        return Err("only downloads support new_timestamp, ignore_after_timestamp and ignore_before_timestamp".into());
+    }
     // A caller shares a part only with those that have the same credentials and keys.
     let access = pb::ApplyRequest {
         storage_backend: request.storage_backend.clone(),
@@ -89,7 +94,7 @@ async fn apply(importer: &Importer, mut request: pb::ApplyRequest, file: &mut St
         let download = Box::pin(async {
             let keys = Keys::of_part(meta.file_encryption_info.as_ref(), &data_key, &master_keys).await?;
             let contents = fetch(&storage, &meta, keys).await?;
-            if let Some(limiter) = downloads.limiter() {
+            if let Some(limiter) = downloads.limiter(executor::now()) {
                 executor::sleep(limiter.take(executor::now(), meta.range_length)).await;
             }
             Ok::<_, ApplyError>(contents)

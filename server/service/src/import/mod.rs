@@ -1,16 +1,21 @@
 //! The `import_sstpb.ImportSST` service, with which Lightning, BR and TiDB load sorted data in bulk.
 //!
 //! A client first stages a file on every replica, which stores it there without ingesting it. The `write` module builds
-//! the file from pairs, `upload` from a finished SST, and `download` from a backup file with the help of `rewrite`; all
-//! use `stage`. The client then has the leader ingest the file. `duplicates` finds the keys that were imported twice,
-//! and `peer` serves the leader's calls to the other replicas. `apply` writes the changes of a log backup.
+//! the file from pairs, `upload` from a finished SST, and `download` from a backup file with the help of `fetch` and
+//! `rewrite`. `batch` builds it from several backup files, which `merge` joins and `latest` thins out. All use `stage`.
+//! The client then has the leader ingest the file. `duplicates` finds the keys that were imported twice, and `peer`
+//! serves the leader's calls to the other replicas. `apply` writes the changes of a log backup.
 //!
 //! Requests are served on their connection's core, and their file I/O on the blocking pool.
 
 mod apply;
+mod batch;
 mod check;
 mod download;
 mod duplicates;
+mod fetch;
+mod latest;
+mod merge;
 mod peer;
 mod rewrite;
 mod stage;
@@ -30,7 +35,7 @@ use shard::import::ImportError;
 use shard::staging::ImportConfig;
 use shard::{CoreHost, RegionError, check_store};
 
-use crate::shared::BackgroundLimit;
+use crate::shared::BackgroundLimits;
 use crate::state::pd_clock::{PdClock, StoredTsError};
 use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::errors::region_error;
@@ -38,7 +43,7 @@ use crate::types::errors::region_error;
 /// The longest suspension of imports, as in TiKV.
 const SUSPEND_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// Maximum files per ingest request. BR sends a few hundred at most.
+/// Maximum files per ingest or download request. BR sends a few hundred at most.
 const FILES_MAX: usize = 4096;
 
 /// The `output_level` of a compaction to the bottommost level.
@@ -57,7 +62,7 @@ struct Importer {
     config: ImportConfig,
     /// The node's memory for the parts that `Apply` reads.
     part_bytes: u64,
-    background: Arc<BackgroundLimit>,
+    background: Arc<BackgroundLimits>,
     clock: Rc<PdClock>,
 }
 
@@ -145,6 +150,22 @@ impl ImportSst for Importer {
         Ok(Box::pin(download::serve(self, &request)).await)
     }
 
+    async fn batch_download(
+        &self,
+        _: CallContext,
+        request: pb::DownloadRequest,
+    ) -> Result<pb::DownloadResponse, Status> {
+        Ok(Box::pin(batch::serve(self, request, batch::Versions::All)).await)
+    }
+
+    async fn batch_download_latest_mvcc(
+        &self,
+        _: CallContext,
+        request: pb::DownloadRequest,
+    ) -> Result<pb::DownloadResponse, Status> {
+        Ok(Box::pin(batch::serve(self, request, batch::Versions::Latest)).await)
+    }
+
     async fn apply(&self, _: CallContext, request: pb::ApplyRequest) -> Result<pb::ApplyResponse, Status> {
         self.check_cluster(&request.context.clone().unwrap_or_default())?;
         Ok(Box::pin(apply::serve(self, request)).await)
@@ -226,8 +247,11 @@ impl ImportSst for Importer {
         _: CallContext,
         request: pb::SetDownloadSpeedLimitRequest,
     ) -> Result<pb::SetDownloadSpeedLimitResponse, Status> {
-        tracing::info!(bytes_per_second = request.speed_limit, "setting the speed limit of downloads");
-        self.host.node.resources.downloads.set_speed_limit(request.speed_limit);
+        let pb::SetDownloadSpeedLimitRequest { speed_limit: bytes_per_second, task_id: task, ttl_seconds } = request;
+        let (downloads, ttl) =
+            (&self.host.node.resources.downloads, (ttl_seconds > 0).then(|| Duration::from_secs(ttl_seconds)));
+        downloads.set_speed_limit(&task, bytes_per_second, ttl, executor::now()).map_err(stage::to_status)?;
+        tracing::info!(?task, bytes_per_second, ttl_seconds, "set a speed limit of downloads");
         Ok(pb::SetDownloadSpeedLimitResponse {})
     }
 }

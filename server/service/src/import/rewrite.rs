@@ -20,17 +20,30 @@ pub(super) struct Rewriter {
     rule: RewriteRule,
     cf: Cf,
     has_user_keys: bool,
-    /// The first stored key to read.
-    start: Vec<u8>,
-    /// The stored key before which reading ends, if any.
-    end: Option<Vec<u8>>,
+    span: Span,
     user_key: Vec<u8>,
     new_key: Vec<u8>,
     new_value: Bytes,
 }
 
 /// A stored key and its value.
-type Pair<'a> = (&'a [u8], &'a [u8]);
+pub(super) type Pair<'a> = (&'a [u8], &'a [u8]);
+
+/// The stored keys of a file that may be in the requested range.
+#[derive(Clone)]
+pub(super) struct Span {
+    /// The first key to read.
+    pub(super) start: Bytes,
+    /// The key before which reading ends, if any.
+    end: Option<Bytes>,
+}
+
+impl Span {
+    /// Returns whether `key` and all later ones are beyond the span.
+    pub(super) fn is_past_end(&self, key: &[u8]) -> bool {
+        self.end.as_deref().is_some_and(|end| key >= end)
+    }
+}
 
 impl Rewriter {
     /// `region_end` is the end key of the target region, or empty. BR sends it as an inclusive bound, although the key
@@ -58,17 +71,12 @@ impl Rewriter {
             (start, end) => (start.unwrap_or_default(), end.ok()),
         };
         let (user_key, new_key, new_value) = Default::default();
-        Ok(Rewriter { rule, cf, has_user_keys, start, end, user_key, new_key, new_value })
+        let span = Span { start: start.into(), end: end.map(Bytes::from) };
+        Ok(Rewriter { rule, cf, has_user_keys, span, user_key, new_key, new_value })
     }
 
-    /// Returns the first key of the file that may be in the range.
-    pub(super) fn start(&self) -> &[u8] {
-        &self.start
-    }
-
-    /// Returns whether `key` of the file and all later ones are beyond the range.
-    pub(super) fn is_past_end(&self, key: &[u8]) -> bool {
-        self.end.as_deref().is_some_and(|end| key >= end)
+    pub(super) fn span(&self) -> &Span {
+        &self.span
     }
 
     /// Rewrites an entry in the range. Returns `None` if the rule ignores its timestamp.
@@ -136,7 +144,7 @@ fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
     Some([&prefix[..last], &[prefix[last] + 1]].concat())
 }
 
-fn not_versioned() -> StagingError {
+pub(super) fn not_versioned() -> StagingError {
     invalid("a key of the SST is not an encoded key with a timestamp")
 }
 
@@ -164,7 +172,7 @@ mod tests {
     fn run(request: &DownloadRequest, cf: Cf, region_end: &[u8], file: &Entries) -> Result<Entries, StagingError> {
         let (mut rewriter, mut entries) = (Rewriter::new(request, cf, region_end)?, Vec::new());
         for (key, value) in file {
-            if &key[..] >= rewriter.start() && !rewriter.is_past_end(key) {
+            if key[..] >= rewriter.span.start[..] && !rewriter.span.is_past_end(key) {
                 let pair = rewriter.rewrite(key, value)?;
                 entries.extend(pair.map(|(key, value)| (key.to_vec().into(), value.to_vec().into())));
             }

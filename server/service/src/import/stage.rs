@@ -20,7 +20,7 @@ use shard::{ApiMode, DiskUsage, NodeResources};
 use crate::import::Importer;
 use crate::request::DECODED_ON_CORE_MAX;
 use crate::request::priority::{charged, wait_for_limit};
-use crate::shared::BackgroundLimit;
+use crate::shared::{BackgroundLimit, BackgroundLimits};
 
 /// How long a stream waits for the local peer to reach the file's region epoch. Clients write right after they have
 /// split a region, when this peer may not have applied the split yet.
@@ -83,9 +83,9 @@ impl Stager {
         Ok(Stager { writer, resources, key_modes, background: None })
     }
 
-    /// Applies `limit`, if `context` is that of a background task.
-    pub(super) fn limited_for(self, limit: &Arc<BackgroundLimit>, context: &Context) -> Stager {
-        Stager { background: limit.applies_to(&context.request_source).then(|| limit.clone()), ..self }
+    /// Applies one of `limits`, if `context` is that of a background task.
+    pub(super) fn limited_for(self, limits: &BackgroundLimits, context: &Context) -> Stager {
+        Stager { background: limits.of(context), ..self }
     }
 
     pub(super) fn writer(&self) -> &StagingWriter {
@@ -121,6 +121,24 @@ impl Stager {
         check_space(&self.resources).map_err(to_status)?;
         let work = charged(self.background.clone(), move || work(&mut self).map(|output| (self, output)));
         executor::blocking(Class::Background, work).await.0.map_err(to_status)
+    }
+
+    /// Runs `step` on the blocking pool for as long as it returns true. `state` is dropped there too.
+    pub(super) async fn run_steps<S: Send + 'static>(
+        mut self,
+        state: S,
+        step: impl Fn(&mut S, &mut Stager) -> Result<bool, StagingError> + Copy + Send + 'static,
+    ) -> Result<Stager, Status> {
+        let mut unfinished = Some(state);
+        while let Some(mut state) = unfinished {
+            (self, unfinished) = self.run_with(move |stager| Ok(step(&mut state, stager)?.then_some(state))).await?;
+        }
+        Ok(self)
+    }
+
+    /// Fails if the disk is full or almost full.
+    pub(super) fn check_space(&self) -> Result<(), StagingError> {
+        check_space(&self.resources)
     }
 
     /// Adds a pair in its stored form, without the `z` prefix. Blocks.

@@ -105,7 +105,7 @@ async fn download(rpc: &Rpc, request: &DownloadRequest) -> pb::DownloadResponse 
 #[test]
 fn a_backup_is_decrypted_rewritten_and_ingested() {
     with_backup(async |rpc, backup| {
-        let limit = pb::SetDownloadSpeedLimitRequest { speed_limit: 1 << 20 };
+        let limit = pb::SetDownloadSpeedLimitRequest { speed_limit: 1 << 20, ..Default::default() };
         assert_eq!(rpc.call(&path("SetDownloadSpeedLimit"), &limit).await, Ok(()));
         let encrypted = DownloadRequest { cipher_info: aes(1), ..backup.variant("encrypted", |file| encrypt(file)) };
         let [default, write] = [backup.request("default"), encrypted].map(|request| {

@@ -78,6 +78,7 @@ const EXPECTED: &[(&str, Expected, &str)] = &[
         "import_sstpb.ImportSST",
         Users(TIDB),
         "SwitchMode GetMode Upload Ingest Compact SetDownloadSpeedLimit Download \
+        BatchDownload BatchDownloadLatestMVCC AddForcePartitionRange RemoveForcePartitionRange \
         Write RawWrite MultiIngest DuplicateDetect Apply ClearFiles SuspendImportRPC",
     ),
     ("deadlock.Deadlock", Users(""), "GetWaitForEntries Detect"),
@@ -116,7 +117,7 @@ const EXPECTED: &[(&str, Expected, &str)] = &[
     ("corepb.CoreScheduler", Users(""), "CoreHeartbeat"),
     ("memberpb.Members", Users(""), "Change Http Raft Snapshot"),
     ("keyspacepb.Keyspace", Users(KNOWN), "LoadKeyspace"),
-    ("keyspacepb.Keyspace", Users(OPERATORS), "WatchKeyspaces GetAllKeyspaces"),
+    ("keyspacepb.Keyspace", Users(OPERATORS), "WatchKeyspaces GetAllKeyspaces LoadKeyspaceByID"),
     ("keyspacepb.Keyspace", Users("admin"), "UpdateKeyspaceState"),
     ("resource_manager.ResourceManager", Users(KNOWN), "ListResourceGroups GetResourceGroup AcquireTokenBuckets"),
     ("resource_manager.ResourceManager", Users(TIDB), "AddResourceGroup ModifyResourceGroup DeleteResourceGroup"),
@@ -158,7 +159,7 @@ const ETCD_ZONES: [Zone; 4] = [
         writers: "backup tidb admin",
     },
     Zone { start: b"/basalt/a", end: b"", readers: "admin", writers: "admin" },
-    Zone { start: b"", end: b"\0", readers: TIDB, writers: TIDB },
+    Zone { start: b"", end: b"\0", readers: "admin", writers: "admin" },
 ];
 
 /// One request, and the users other than `node` who may send it.
@@ -337,10 +338,13 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
             "v1/cluster v1/stores v1/store/1 v1/labels v1/regions/ v1/region/key/a v1/stats/region \
             v1/hotspot/stores v1/gc/safepoint v1/operators v1/checker/merge v1/schedulers v1/scheduler-config v1/config \
             v1/replication_mode/status v1/admin/cluster/markers/snapshot-recovering v2/keyspaces v2/keyspaces/id/1 \
-            v2/ms/members/tso",
+            v2/ms/members/tso v2/maintenance v1/admin/cluster/markers/pitr-restore-mode",
         ),
         ("cdc tidb admin", "PATCH", "v1/config/region-label/rules"),
         (TIDB, "PATCH", "v2/keyspaces/own/config"),
+        (OPERATORS, "GET", "v2/affinity-groups v2/affinity-groups/a"),
+        (TIDB, "POST", "v2/affinity-groups"),
+        (TIDB, "DELETE", "v2/affinity-groups/a v1/scheduler-config/balance-range-scheduler/job"),
         (
             TIDB,
             "POST",
@@ -354,7 +358,8 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
             v1/members v1/leader/transfer/nobody v2/keyspaces /basalt/authorization",
         ),
         ("admin", "DELETE", "v1/store/999 v1/stores/remove-tombstone v1/members/name/nobody v1/gc/safepoint/x"),
-        ("admin", "PUT", "v2/keyspaces/own/state"),
+        ("admin", "PUT", "v2/keyspaces/own/state v2/maintenance/tikv/1"),
+        ("admin", "DELETE", "v2/maintenance/tikv/1"),
         ("admin", "GET", "/basalt/authorization"),
     ];
     run(async move || {
