@@ -15,6 +15,7 @@ pub mod code {
     pub const QUERY_INTERRUPTED: i32 = 1317;
     pub const DIVISION_BY_ZERO: i32 = 1365;
     pub const DATA_TOO_LONG: i32 = 1406;
+    pub const WRONG_VALUE_FOR_TYPE: i32 = 1411;
     pub const DATETIME_OVERFLOW: i32 = 1441;
     pub const DATA_OUT_OF_RANGE: i32 = 1690;
     pub const CANNOT_CONVERT_STRING: i32 = 3854;

@@ -15,6 +15,8 @@ enum State {
     Count(Vec<i64>),
     /// Integers add up exactly in 128 bits, and become a decimal at the end.
     SumInt(Vec<Option<i128>>),
+    /// The aggregate SumInt, whose result is a BIGINT. Each partial sum must be in its range.
+    SumBigint(Vec<Option<i64>>),
     SumDecimal(Vec<Option<Decimal>>),
     SumReal(Vec<Option<f64>>),
     /// The operator, its identity and the results.
@@ -46,7 +48,9 @@ impl Aggregate {
         if function.has_distinct || !takes_rows {
             return Err(Error::plan("only the first phase of an aggregate without DISTINCT is supported"));
         }
-        let tp = ExprType::try_from(function.tp).unwrap_or(ExprType::Null);
+        let Ok(tp) = ExprType::try_from(function.tp) else {
+            return Err(Error::plan(format!("the aggregate {} is not supported", function.tp)));
+        };
         let field = FieldType::from_proto(required(&function.field_type)?)?;
         if tp == ExprType::Avg {
             out.push(Aggregate::new(ExprType::Count, field.clone(), Expr::build_args(function, schema, cx)?)?);
@@ -65,7 +69,12 @@ impl Aggregate {
             return Err(Error::plan(format!("the aggregate {name} takes one argument")));
         };
         let (source, target) = (arg.eval_type(), field.tp.eval_type());
+        // MIN and MAX also compare an ENUM or a SET as a string.
+        if matches!(tp, ExprType::Min | ExprType::Max) && (target == EvalType::String || arg.field().tp.is_hybrid()) {
+            arg.field().collation.check_comparable()?;
+        }
         let (state, arg_type) = match (tp, target) {
+            (ExprType::SumInt, EvalType::Int) => (State::SumBigint(Vec::new()), target),
             (ExprType::Sum | ExprType::Avg, EvalType::Decimal) if source == EvalType::Int => {
                 (State::SumInt(Vec::new()), source)
             }
@@ -125,6 +134,13 @@ impl Aggregate {
                     *sums[group].get_or_insert(0) += widen(value, field);
                 }
             }
+            State::SumBigint(sums) => {
+                sums.resize(count, None);
+                let (value, field) = (args[0].reader::<i64>(), self.args[0].field());
+                for (value, group) in rows.filter_map(|(row, group)| Some((value(row)?, group))) {
+                    sums[group] = Some(add_bigint(sums[group].unwrap_or(0), widen(value, field), &self.field)?);
+                }
+            }
             State::SumDecimal(sums) => {
                 sums.resize(count, None);
                 sum_decimals(&args[0], groups, sums)?;
@@ -174,6 +190,7 @@ impl Aggregate {
             State::Count(results) | State::Bits(_, _, results) => Column::Int(results.into_iter().map(Some).collect()),
             State::SumInt(sums) => Column::Decimal(sums.into_iter().map(|sum| Some(Decimal::new(sum?, 0))).collect()),
             State::SumDecimal(sums) => Column::Decimal(sums.into_iter().collect()),
+            State::SumBigint(sums) => Column::Int(sums),
             State::SumReal(sums) => Column::Real(sums),
             State::Extreme(_, results) | State::First(results) => {
                 let mut column = Column::new(self.field.tp.eval_type(), results.len());
@@ -202,6 +219,17 @@ fn sum_decimals(values: &Operand<'_>, groups: &[u32], sums: &mut [Option<Decimal
     }
     let value = values.reader::<Decimal>();
     groups.iter().enumerate().try_for_each(|(row, group)| add(&mut sums[*group as usize], value(row)))
+}
+
+/// Adds to a sum of the type `field`.
+#[inline]
+fn add_bigint(sum: i64, value: i128, field: &FieldType) -> Result<i64> {
+    let sum = widen(sum, field);
+    let (result, sql_type) = match field.is_unsigned() {
+        true => (u64::try_from(sum + value).map(u64::cast_signed), "BIGINT UNSIGNED"),
+        false => (i64::try_from(sum + value), "BIGINT"),
+    };
+    result.map_err(|_| Error::out_of_range(sql_type, format_args!("({sum} + {value})")))
 }
 
 #[inline]

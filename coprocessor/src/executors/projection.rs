@@ -2,7 +2,7 @@
 
 use proto::tipb;
 
-use super::{Batch, Executor, build_output};
+use super::{Batch, Executor};
 use crate::expr::Expr;
 use crate::types::FieldType;
 use crate::{EvalContext, Result};
@@ -17,7 +17,8 @@ impl Projection {
         schema: &mut Vec<FieldType>,
         cx: &mut EvalContext,
     ) -> Result<Self> {
-        let exprs = projection.exprs.iter().map(|expr| build_output(expr, schema, cx)).collect::<Result<Vec<_>>>()?;
+        let exprs = projection.exprs.iter().map(|expr| Expr::build_projected(expr, schema, cx));
+        let exprs = exprs.collect::<Result<Vec<_>>>()?;
         *schema = exprs.iter().map(|expr| expr.field().clone()).collect();
         Ok(Projection { exprs })
     }

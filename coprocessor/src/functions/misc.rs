@@ -1,4 +1,4 @@
-//! Checksums, digests, UNCOMPRESSED_LENGTH and UUID.
+//! Checksums, digests and UNCOMPRESSED_LENGTH.
 
 use md5::{Digest, Md5};
 use sha1::Sha1;
@@ -7,14 +7,13 @@ use super::string::{measure, transform};
 use super::{Sig, Table};
 use crate::expr::{Call, Expr};
 use crate::types::Str;
-use crate::{Error, EvalContext, Result, code};
+use crate::{Error, Result, code};
 
 pub(super) const FUNCTIONS: Table = &[
     (Sig::Crc32, |call| measure(call, |bytes| crc32fast::hash(bytes) as usize)),
     (Sig::Md5, |call| transform(call, |bytes| hex::encode(Md5::digest(bytes)).into())),
     (Sig::Sha1, |call| transform(call, |bytes| hex::encode(Sha1::digest(bytes)).into())),
     (Sig::UncompressedLength, uncompressed_length),
-    (Sig::Uuid, |call| call.rowwise::<Str>(&[], |cx, _| Ok(Some(new_uuid(cx))))),
 ];
 
 /// The result of COMPRESS starts with the original length.
@@ -31,26 +30,10 @@ fn uncompressed_length(call: Call) -> Result<Expr> {
     })
 }
 
-/// Returns a version 1 UUID with the request's time. Its clock sequence and node are random, 61 bits in all.
-fn new_uuid(cx: &mut EvalContext) -> Str {
-    /// The intervals of 100 ns from 1582-10-15 to 1970-01-01.
-    const UNIX_EPOCH_TICKS: u64 = 0x01b2_1dd2_1381_4000;
-    let [high, low, mut node @ ..] = cx.prng.next_u64().to_be_bytes();
-    // The multicast bit marks a node that is no network card's address (RFC 9562, section 6.10).
-    node[0] |= 1;
-    let ticks = UNIX_EPOCH_TICKS + cx.now.0 / 100;
-    uuid::Builder::from_gregorian_timestamp(ticks, u16::from_be_bytes([high, low]), &node)
-        .into_uuid()
-        .to_string()
-        .into()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
-    use crate::functions::testing::{call, context, field, null, string};
+    use crate::functions::testing::{call, field, null, string};
     use crate::types::SqlType;
 
     #[test]
@@ -68,14 +51,5 @@ mod tests {
             assert_eq!(call(sig, field(SqlType::VarString), &[string(text)]), expected, "{sig:?} of {text:?}");
             assert_eq!(call(sig, field(SqlType::VarString), &[null()]), "NULL");
         }
-    }
-
-    #[test]
-    fn uuids_hold_the_time_and_differ() {
-        let uuid: uuid::Uuid = call(Sig::Uuid, field(SqlType::VarString), &[]).parse().expect("a UUID");
-        assert_eq!((uuid.get_version_num(), uuid.get_variant()), (1, uuid::Variant::RFC4122));
-        assert_eq!(uuid.get_timestamp().map(|time| time.to_unix()), Some((1_704_164_645, 0)));
-        let mut cx = context();
-        assert_eq!((0..1000).map(|_| new_uuid(&mut cx)).collect::<BTreeSet<_>>().len(), 1000);
     }
 }

@@ -17,6 +17,7 @@ mod string;
 pub(crate) mod testing;
 mod time;
 mod tree;
+mod uuids;
 mod vector;
 
 use proto::tipb::ScalarFuncSig as Sig;
@@ -46,6 +47,7 @@ static TABLES: &[Table] = &[
     regexp::FUNCTIONS,
     vector::FUNCTIONS,
     misc::FUNCTIONS,
+    uuids::FUNCTIONS,
 ];
 
 /// Returns all supported signatures.

@@ -13,9 +13,20 @@ use crate::{Error, EvalContext, Result, functions};
 const DEPTH_MAX: usize = 1000;
 
 impl Expr {
-    /// Builds an expression over input columns of the types in `schema`.
+    /// Builds an expression over input columns of the types in `schema`. Its values can be sorted and grouped.
     pub(crate) fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Expr> {
-        build(expr, schema, cx, 1)
+        let expr = build(expr, schema, cx, 1)?;
+        if expr.eval_type() == EvalType::String {
+            expr.field().collation.check_comparable()?;
+        }
+        Ok(expr)
+    }
+
+    /// Builds a column of a projection. Its values have the representation of its declared type, and are not compared.
+    pub(crate) fn build_projected(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Expr> {
+        let expr = build(expr, schema, cx, 1)?;
+        let eval_type = expr.field().tp.eval_type();
+        expr.coerce(eval_type)
     }
 
     /// Builds the arguments of a scalar or an aggregate function.

@@ -36,6 +36,7 @@ const STRINGS: &[&[u8]] = &[
     b"99999999999999999999999", b"-9223372036854775808", b"0000-00-00", b"9999-12-31 23:59:59.9999999", b"2024-02-30",
     b"-838:59:59.9", b"1 2:3:4.5", b"9999999999999999999:1", b"2024-01-01T00:00:00+14:00", b"%a%b%D%j%U%V%X%x%v%W%M%r%f%",
     b"$", b"$[0]", b"$.a", b"$**.a", b"$[last-9]", b"$[4294967295]", b"(a*)*|\\", b"(a)|", b"\\1$9", b"i", b"[1,2]", b"\"\\u",
+    b"%Y%m%d%@%.%#%r%p", b"%T.%f %h", b"ffffffff-ffff-1fff-ffff-ffffffffffff",
 ];
 const UNITS: &[&str] =
     &["MICROSECOND", "SECOND", "HOUR", "DAY", "WEEK", "QUARTER", "YEAR", "YEAR_MONTH", "DAY_MICROSECOND"];
@@ -48,7 +49,7 @@ fn random_field(prng: &mut Prng, kind: usize) -> FieldType {
         flen: if is_plain { -1 } else { pick(prng, &[0, 1, 10, 65, 66, 255, 300, -2, i32::MAX, i32::MIN]) },
         decimal: if is_plain { -1 } else { pick(prng, &[0, 1, 6, 7, 30, 31, 82, 300, -2, i32::MAX, i32::MIN]) },
         // Supported collations of every order and most character sets. The positive id is of the old framework.
-        collate: pick(prng, &[-63, -46, -45, -224, -255, -87, -28, -47, -65, 46]),
+        collate: pick(prng, &[-63, -46, -45, -224, -255, -87, -28, -249, -248, -47, -65, 46]),
         elems: vec!["a".into(), "b".into()],
         ..Default::default()
     }
@@ -104,8 +105,9 @@ fn random_constant(prng: &mut Prng, kind: usize, is_unit: bool) -> Expr {
 /// Calls a function with constants or columns of the `kinds`. Returns the error, if any.
 fn call_randomly(prng: &mut Prng, store: &Store, sig: Sig, result: usize, kinds: &[usize]) -> String {
     let has_unit = sig.as_str_name().starts_with("AddDate") || sig.as_str_name().starts_with("SubDate");
+    let is_unit = |at| has_unit && at == 2 || sig == Sig::TimestampDiff && at == 0;
     let constants: Vec<Expr> =
-        kinds.iter().enumerate().map(|(at, kind)| random_constant(prng, *kind, has_unit && at == 2)).collect();
+        kinds.iter().enumerate().map(|(at, kind)| random_constant(prng, *kind, is_unit(at))).collect();
     let arg = |(constant, at): (&Expr, i64)| if prng.one_in(2) { input(at) } else { constant.clone() };
     let args: Vec<Expr> = constants.iter().zip(0..).map(arg).collect();
     let function = Expr { field_type: Some(random_field(prng, result)), ..call(sig, INT, &args) };
@@ -148,8 +150,8 @@ fn accepted_types(prng: &mut Prng, store: &Store, sig: Sig, arity: usize) -> Opt
 }
 
 #[test]
-fn the_376_signatures_of_tidb_are_declared_once_each() {
-    assert_eq!((signatures().count(), signatures().collect::<BTreeSet<_>>().len()), (376, 376));
+fn the_386_signatures_of_tidb_are_declared_once_each() {
+    assert_eq!((signatures().count(), signatures().collect::<BTreeSet<_>>().len()), (386, 386));
 }
 
 #[test]

@@ -117,8 +117,9 @@ impl Interval {
 
 /// Returns the absolute length of `[sign]digits[.digits]`.
 fn simple_length(amount: &[u8], unit: Unit) -> (i128, Option<Error>) {
-    let (whole, fraction) = text::split_at_point(without_sign(amount));
-    let Some(count) = text::number(whole).map(i128::from) else {
+    let (whole, fraction) = text::split_at_point(amount);
+    let count = str::from_utf8(whole).ok().and_then(|whole| whole.parse::<i64>().ok());
+    let Some(count) = count.map(|count| i128::from(count).abs()) else {
         return (i64::MAX.into(), Some(incorrect("datetime", BStr::new(amount))));
     };
     let (length, micros) = (i128::from(unit.fields[0]), text::fraction_micros(fraction));

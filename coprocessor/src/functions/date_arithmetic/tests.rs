@@ -153,3 +153,11 @@ fn a_constant_interval_moves_and_warns_for_every_row() {
         assert_eq!(cx.warning_count(), warning_count);
     }
 }
+
+#[test]
+fn the_lowest_integer_is_a_valid_amount_as_text() {
+    let table = "
+        AddDateDatetimeString date | date 2024-01-31 | '-9223372036854775808' | 'MONTH' => NULL (warning 1441)
+        SubDateDatetimeString datetime | date 2024-01-31 | '-9223372036854775808' | 'SECOND' => NULL (warning 1441)";
+    check(context, table);
+}

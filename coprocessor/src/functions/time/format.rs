@@ -1,14 +1,13 @@
 //! `DATE_FORMAT`.
 
-use bstr::ByteSlice;
-
 use super::{complete_date, day_of_year, week};
+use crate::types::collation::utf8;
 use crate::types::time::{TimeFields, calendar};
 use crate::types::{Str, Time};
 use crate::{EvalContext, Result};
 
 #[rustfmt::skip]
-const MONTHS: [&str; 12] = [
+pub(super) const MONTHS: [&str; 12] = [
     "January", "February", "March", "April", "May", "June",
     "July", "August", "September", "October", "November", "December",
 ];
@@ -29,12 +28,12 @@ pub(super) fn date_format(cx: &mut EvalContext, time: Time, format: &[u8]) -> Re
     }
     Ok(complete_date(cx, time)?.map(|time| {
         let mut out = String::with_capacity(format.len() + 16);
-        write_format(&mut out, time, format);
+        write_format(&mut out, time, &utf8::repair(format));
         out.into_bytes()
     }))
 }
 
-fn write_format(out: &mut String, time: TimeFields, format: &[u8]) {
+fn write_format(out: &mut String, time: TimeFields, format: &str) {
     let mut chars = format.chars();
     while let Some(char) = chars.next() {
         if char != '%' {
@@ -54,8 +53,8 @@ fn write_specifier(out: &mut String, time: TimeFields, specifier: char) {
         'W' => out.push_str(weekday()),
         'a' => out.push_str(&weekday()[..3]),
         'p' => out.push_str(if time.hour / 12 == 1 { "PM" } else { "AM" }),
-        'r' => write_format(out, time, b"%h:%i:%s %p"),
-        'T' => write_format(out, time, b"%H:%i:%s"),
+        'r' => write_format(out, time, "%h:%i:%s %p"),
+        'T' => write_format(out, time, "%H:%i:%s"),
         'D' => {
             write_number(out, time.day, 1);
             out.push_str(ordinal_suffix(time.day));

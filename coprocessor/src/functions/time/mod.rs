@@ -2,11 +2,16 @@
 //!
 //! Requests carry neither `sql_mode` nor `default_week_format`, so their defaults apply unless the flags tell more.
 
+#[cfg(test)]
+mod conversion_tests;
+mod difference;
 mod format;
+mod scan;
 #[cfg(test)]
 pub(super) mod testing;
 #[cfg(test)]
 mod tests;
+mod unix;
 
 use proto::tipb::ScalarFuncSig as Sig;
 
@@ -22,12 +27,20 @@ pub(super) const FUNCTIONS: Table = &[
     (Sig::DayOfMonth, |call| time_field(call, |time| time.fields().day)),
     (Sig::DayOfWeek, |call| of_complete_date(call, |date| i64::from(calendar::weekday(date.days())) + 1)),
     (Sig::DayOfYear, |call| of_complete_date(call, day_of_year)),
-    (Sig::WeekWithoutMode, |call| of_complete_date(call, |date| week(date, 0).1)),
-    (Sig::WeekOfYear, |call| of_complete_date(call, |date| week(date, 3).1)),
+    (Sig::WeekWithoutMode, |call| call.unary::<Time, i64>(|cx, time| week_number(cx, time, Some(0)))),
+    (Sig::WeekOfYear, |call| call.unary::<Time, i64>(|cx, time| week_number(cx, time, Some(3)))),
     (Sig::WeekWithMode, week_with_mode),
     (Sig::Date, |call| call.unary::<Time, Time>(date)),
     (Sig::DateDiff, |call| call.binary::<Time, Time, i64>(date_diff)),
     (Sig::DateFormatSig, |call| call.binary::<Time, Str, Str>(format::date_format)),
+    (Sig::TimestampDiff, difference::timestamp_diff),
+    (Sig::UnixTimestampInt, unix::to_seconds),
+    (Sig::UnixTimestampDec, unix::to_decimal),
+    (Sig::FromUnixTime1Arg, unix::to_time),
+    (Sig::FromUnixTime2Arg, unix::to_text),
+    (Sig::StrToDateDate, |call| scan::to_time(call, TimeKind::Date)),
+    (Sig::StrToDateDatetime, |call| scan::to_time(call, TimeKind::DateTime)),
+    (Sig::StrToDateDuration, scan::to_duration),
     (Sig::MonthName, |call| call.unary::<Time, Str>(month_name)),
     (Sig::Hour, |call| of_duration(call, Duration::hour)),
     (Sig::Minute, |call| of_duration(call, Duration::minute)),
@@ -81,9 +94,16 @@ fn week(date: TimeFields, mode: i64) -> (i64, i64) {
 
 fn week_with_mode(call: Call) -> Result<Expr> {
     call.rowwise(&[EvalType::Time, EvalType::Int], |cx, row| {
-        let Some(time) = row.get::<Time>(0) else { return Ok(None) };
-        Ok(complete_date(cx, time)?.zip(row.get::<i64>(1)).map(|(date, mode)| week(date, mode).1))
+        row.get::<Time>(0).map_or(Ok(None), |time| week_number(cx, time, row.get::<i64>(1)))
     })
+}
+
+/// TiDB's default evaluator refuses only the zero date. Any other without a month or a day, such as a YEAR, is in week 0.
+fn week_number(cx: &mut EvalContext, time: Time, mode: Option<i64>) -> Result<Option<i64>> {
+    if time.is_zero() {
+        return invalid(cx, time);
+    }
+    Ok(mode.map(|mode| if time.has_zero_in_date() { 0 } else { week(time.fields(), mode).1 }))
 }
 
 fn date(cx: &mut EvalContext, time: Time) -> Result<Option<Time>> {

@@ -1,7 +1,11 @@
 //! Expected outcomes are TiDB's.
 
+use proto::tipb::ScalarFuncSig as Sig;
+
 use super::testing::{check, in_berlin, in_update};
-use crate::functions::testing::context;
+use crate::column::Value;
+use crate::functions::testing::{call, context, decimal, field};
+use crate::types::{SqlType, Time, TimeKind};
 
 #[test]
 fn fields_are_extracted() {
@@ -22,10 +26,10 @@ fn fields_are_extracted() {
         DayOfYear int | date 2024-00-15 => NULL (warning 1292)
         DayOfYear int | date 0000-00-00 => NULL (warning 1292)
         WeekWithoutMode int | datetime 2024-12-30 03:04:05 => 52
-        WeekWithoutMode int | date 2024-00-15 => NULL (warning 1292)
+        WeekWithoutMode int | date 2024-00-15 => 0
         WeekWithoutMode int | date 0000-00-00 => NULL (warning 1292)
         WeekOfYear int | datetime 2024-12-30 03:04:05 => 1
-        WeekOfYear int | date 2024-00-15 => NULL (warning 1292)
+        WeekOfYear int | date 2024-00-15 => 0
         WeekOfYear int | date 0000-00-00 => NULL (warning 1292)
         Date date | datetime 2024-12-30 03:04:05 => 2024-12-30
         Date date | date 2024-00-15 => 2024-00-15
@@ -65,6 +69,18 @@ fn weeks_follow_the_mode() {
 }
 
 #[test]
+fn a_year_is_in_week_zero_even_in_a_strict_write() {
+    let table = "
+        CastIntAsTime datetime | year 2001 => 2001-00-00 00:00:00
+        WeekWithoutMode int | datetime 2001-00-00 00:00:00 => 0
+        WeekOfYear int | datetime 2001-00-00 00:00:00 => 0
+        WeekWithMode int | datetime 2001-00-00 00:00:00 | 7 => 0
+        WeekWithMode int | date 2001-02-00 | NULL => NULL";
+    check(context, table);
+    check(in_update, table);
+}
+
+#[test]
 fn dates_and_durations_are_built() {
     let table = "
         FromDays date | 365 => 0000-00-00
@@ -84,6 +100,7 @@ fn dates_and_durations_are_built() {
         MakeTime time(6) | -900 | 0 | 0e0 => -838:59:59.000000
         MakeTime time(6) | 18446744073709551615u | 0 | 0e0 => 838:59:59.000000
         MakeTime time(6) | 838 | 59 | 59.5e0 => 838:59:59.000000
+        MakeTime time(6) | 1 | 2 | 1e-6 => 01:02:00.000001
         MakeTime time(6) | 1 | 60 | 0e0 => NULL
         MakeTime time(6) | 1 | 0 | 60e0 => NULL
         DateDiff int | datetime 2024-03-01 00:00:00 | datetime 2024-02-28 23:59:59 => 2
@@ -105,6 +122,16 @@ fn times_are_formatted() {
         DateFormatSig char | date 2024-00-15 | '0' => 0
         DateFormatSig char | date 0000-00-00 | '%Y' => NULL";
     check(context, table);
+}
+
+#[test]
+fn each_invalid_byte_of_a_format_is_replaced() {
+    let text = || field(SqlType::VarString);
+    let format = (text(), Value::String(b"%Y\xe4\xb8"));
+    let time = Time::zero(TimeKind::Date, 0).with_micros(crate::types::time::UNIX_EPOCH).expect("a date");
+    let date = (field(SqlType::Date), Value::Time(time));
+    assert_eq!(call(Sig::DateFormatSig, text(), &[date, format.clone()]), "1970\u{fffd}\u{fffd}");
+    assert_eq!(call(Sig::FromUnixTime2Arg, text(), &[decimal("0"), format]), "1970\u{fffd}\u{fffd}");
 }
 
 #[test]

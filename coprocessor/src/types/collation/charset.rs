@@ -1,7 +1,7 @@
 //! Character sets: conversion from and to their own encodings, and letter case.
 
-use super::utf8;
 use super::weights::{NOT_IN_GBK, Weighting};
+use super::{gb18030, utf8};
 
 /// A character set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
@@ -15,6 +15,7 @@ pub enum Charset {
     Utf8,
     Utf8Mb4,
     Gbk,
+    Gb18030,
 }
 
 impl Charset {
@@ -26,6 +27,7 @@ impl Charset {
             5 | 8 | 15 | 31 | 47..=49 | 94 => Charset::Latin1,
             33 | 76 | 83 | 192..=223 => Charset::Utf8,
             28 | 87 => Charset::Gbk,
+            248..=250 => Charset::Gb18030,
             _ => Charset::Utf8Mb4,
         }
     }
@@ -42,29 +44,51 @@ impl Charset {
             Charset::Ascii => utf8::sequences(text).find(|sequence| !sequence.is_ascii()),
             Charset::Utf8 | Charset::Utf8Mb4 => text.utf8_chunks().next().and_then(|chunk| chunk.invalid().get(..1)),
             Charset::Gbk => return encode_gbk(text),
+            Charset::Gb18030 => {
+                let mut bytes = Vec::with_capacity(text.len());
+                gb18030::encode(text, &mut bytes);
+                return Ok(bytes);
+            }
         };
         invalid.map_or_else(|| Ok(text.to_vec()), Err)
     }
 
     /// Converts bytes in the character set's own encoding to a string. Returns `None` if they are malformed.
     pub fn decode(self, bytes: &[u8]) -> Option<Vec<u8>> {
-        if self == Charset::Gbk { decode_gbk(bytes) } else { self.encode(bytes).ok() }
+        match self {
+            Charset::Gbk => decode_gbk(bytes),
+            Charset::Gb18030 => gb18030::decode(bytes),
+            _ => self.encode(bytes).ok(),
+        }
     }
 
     /// Maps each character to one upper-case character.
     pub fn to_upper(self, text: &[u8]) -> Vec<u8> {
-        if text.is_ascii() { text.to_ascii_uppercase() } else { self.map_case(text, upper) }
+        match self {
+            _ if text.is_ascii() => text.to_ascii_uppercase(),
+            Charset::Gb18030 => {
+                self.map_case(text, |letter| if VARIANTS.contains(letter) { letter } else { upper(letter) })
+            }
+            _ => self.map_case(text, upper),
+        }
     }
 
     /// Maps each character to one lower-case character.
     pub fn to_lower(self, text: &[u8]) -> Vec<u8> {
-        if text.is_ascii() { text.to_ascii_lowercase() } else { self.map_case(text, lower) }
+        match self {
+            _ if text.is_ascii() => text.to_ascii_lowercase(),
+            Charset::Gb18030 => {
+                self.map_case(text, |letter| lower(if VARIANTS.contains(letter) { upper(letter) } else { letter }))
+            }
+            _ => self.map_case(text, lower),
+        }
     }
 
     fn map_case(self, text: &[u8], map: fn(char) -> char) -> Vec<u8> {
         let convert = |letter| match map(letter) {
             mapped if mapped == letter || is_recent_capital(letter) || is_recent_capital(mapped) => letter,
             _ if self == Charset::Gbk && CASELESS_IN_GBK.contains(letter) => letter,
+            mapped if self == Charset::Gb18030 && is_caseless_in_gb18030(letter, mapped) => letter,
             mapped => mapped,
         };
         utf8::repair(text).chars().map(convert).collect::<String>().into_bytes()
@@ -73,6 +97,23 @@ impl Charset {
 
 /// Pinyin letters and Roman numerals that GBK has in only one case.
 const CASELESS_IN_GBK: &str = "āáǎàēéěèīíǐìōóǒòūúǔùǖǘǚǜüêńňⅪⅫ";
+
+/// Second forms of small letters. In `gb18030` they have no capital, and their lower case is the usual form.
+const VARIANTS: &str = "\u{b5}ǅǈǋǲςϐϑϕϖϰϱϵẛ\u{1fbe}";
+
+/// Returns whether a mapping is missing in `gb18030`, whose table of cases is that of an early version of Unicode.
+fn is_caseless_in_gb18030(letter: char, mapped: char) -> bool {
+    #[rustfmt::skip]
+    let is_later_capital = |letter: char| matches!(
+        u32::from(letter),
+        0x37f | 0x526..=0x52e | 0x10c7 | 0x10cd | 0x13a0..=0x13f5 | 0x1c90..=0x1cbf | 0x2cf2 | 0xa660 | 0xa698..=0xa69a
+            | 0xa78d | 0xa790..=0xa7be | 0xa7c2..=0xa7c9 | 0xa7f5 | 0x104b0..=0x104d3 | 0x10c80..=0x10cb2
+            | 0x118a0..=0x118bf | 0x16e40..=0x16e5f | 0x1e900..=0x1e921
+    );
+    matches!(u32::from(letter), 0x1c80..=0x1c88 | 0x1d79 | 0x1d7d)
+        || is_later_capital(letter)
+        || is_later_capital(mapped)
+}
 
 /// Returns whether a capital letter is newer than Unicode 15, by which TiDB maps case.
 fn is_recent_capital(letter: char) -> bool {
@@ -102,7 +143,7 @@ fn lower(letter: char) -> char {
 }
 
 /// Returns the two-byte code of a character.
-fn gbk_code(character: char) -> Option<u16> {
+pub(super) fn gbk_code(character: char) -> Option<u16> {
     Some(Weighting::GbkCode.of_char(character.into()) as u16).filter(|code| *code != NOT_IN_GBK)
 }
 

@@ -4,6 +4,7 @@
 //! by the weights of their characters, without contractions or normalisation.
 
 mod charset;
+mod gb18030;
 mod pattern;
 #[cfg(test)]
 mod tests;
@@ -36,6 +37,8 @@ enum Order {
     /// By bytes, which for UTF-8 is the order of code points.
     CodePoints,
     Weights(Weighting),
+    /// By the bytes in GB18030. To LIKE, each byte of UTF-8 is a character.
+    Gb18030,
 }
 
 impl Collation {
@@ -62,17 +65,32 @@ impl Collation {
             -87 => (Order::Weights(Weighting::GbkCode), true),
             // `gbk_chinese_ci`.
             -28 => (Order::Weights(Weighting::GbkChinese), true),
+            // `gb18030_bin`, and `gb18030_chinese_ci`, whose own order `check_comparable` refuses.
+            -249 | -248 => (Order::Gb18030, true),
             _ => return Err(Error::plan(format!("the collation with id {id} is not supported"))),
         };
         let id = id.unsigned_abs();
-        let named_ci = matches!(id, 28 | 33 | 45 | 192 | 224 | 255);
+        let named_ci = matches!(id, 28 | 33 | 45 | 192 | 224 | 248 | 255);
         Ok(Collation { charset: Charset::of_collation(id), order, pads, named_ci })
     }
 
     /// Returns the default collation of the character set with this name, under the new collation framework.
     pub fn default_of(charset: &str) -> Option<Collation> {
-        let mut defaults = [-63, -46, -83, -65, -47, -28].into_iter().filter_map(|id| Collation::from_id(id).ok());
+        let mut defaults =
+            [-63, -46, -83, -65, -47, -28, -248].into_iter().filter_map(|id| Collation::from_id(id).ok());
         defaults.find(|collation| collation.charset.name() == charset)
+    }
+
+    /// Refuses a collation whose weights are unknown. Its strings can be read, returned and converted, but a plan must
+    /// pass this check before it compares, groups or matches them.
+    pub fn check_comparable(self) -> Result<()> {
+        if self.order == Order::Gb18030 && self.named_ci {
+            return Err(Error::plan(
+                "the collation gb18030_chinese_ci is not supported in comparisons, sorting, grouping or statistics; \
+                 use gb18030_bin",
+            ));
+        }
+        Ok(())
     }
 
     /// Orders two strings.
@@ -82,6 +100,7 @@ impl Collation {
         match self.order {
             Order::Bytes | Order::CodePoints => left.cmp(right),
             Order::Weights(weighting) => weighting.compare(left, right),
+            Order::Gb18030 => gb18030::compare(left, right),
         }
     }
 
@@ -91,6 +110,7 @@ impl Collation {
         match self.order {
             Order::Bytes | Order::CodePoints => out.extend_from_slice(self.trim(text)),
             Order::Weights(weighting) => weighting.write_sort_key(self.trim(text), out),
+            Order::Gb18030 => gb18030::encode(self.trim(text), out),
         }
     }
 
@@ -114,7 +134,7 @@ impl Collation {
     /// Returns whether the sort key is the string itself, apart from trailing spaces.
     #[inline]
     pub fn is_byte_order(self) -> bool {
-        !matches!(self.order, Order::Weights(_))
+        matches!(self.order, Order::Bytes | Order::CodePoints)
     }
 
     /// Returns whether regular expressions ignore case by default. They do so under the old framework too.

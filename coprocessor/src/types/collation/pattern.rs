@@ -37,6 +37,7 @@ impl Pattern {
     pub fn new(pattern: &[u8], escape: u8, collation: Collation) -> Pattern {
         let order = match collation.order {
             Order::Weights(Weighting::GbkCode) => Order::CodePoints,
+            Order::Gb18030 => Order::Bytes,
             order => order,
         };
         let tokens = tokenize(pattern, escape.into(), order);
@@ -107,7 +108,7 @@ fn contains_in_order(text: &[u8], parts: &[Finder<'_>]) -> bool {
 fn match_tokens(mut tokens: &[Token], order: Order, mut text: &[u8], interrupt: &Interrupt) -> bool {
     let is_like = |a: char, b: char| match order {
         Order::Weights(weighting) => weighting.is_like(a.into(), b.into()),
-        Order::Bytes | Order::CodePoints => a == b,
+        _ => a == b,
     };
     // The tokens after the latest `%`, and the text at which they are being tried. A mismatch backtracks only to that
     // `%`, because it can absorb whatever an earlier `%` could.

@@ -6,9 +6,9 @@ use super::*;
 ///
 /// - -63 `binary`, -309 `utf8mb4_0900_bin`, -46 `utf8mb4_bin`, -47 `latin1_bin`
 /// - -45 `utf8mb4_general_ci`, -224 `utf8mb4_unicode_ci`, -255 `utf8mb4_0900_ai_ci`
-/// - -87 `gbk_bin`, -28 `gbk_chinese_ci`
+/// - -87 `gbk_bin`, -28 `gbk_chinese_ci`, -249 `gb18030_bin`
 /// - 45 `utf8mb4_general_ci` under the old framework, which compares bytes
-const IDS: [i32; 10] = [-63, -309, -46, -47, -45, -224, -255, -87, -28, 45];
+const IDS: [i32; 11] = [-63, -309, -46, -47, -45, -224, -255, -87, -28, -249, 45];
 
 fn collation(id: i32) -> Collation {
     Collation::from_id(id).expect("a collation")
@@ -40,6 +40,7 @@ fn sort_keys() {
         (-255, "1c471e711e710209"),
         (-87, "613f"),
         (-28, "413f"),
+        (-249, "6181308938"),
     ];
     for (id, expected) in cases {
         assert_eq!(hex::encode(sort_key(id, "aß ".as_bytes())), expected, "collation {id}");
@@ -48,8 +49,8 @@ fn sort_keys() {
 
 #[test]
 fn unknown_collations_are_refused() {
-    // -8 is `latin1_swedish_ci` and -248 is `gb18030_chinese_ci`. The others are not collations.
-    for id in [-8, -248, -2048, i32::MIN] {
+    // -8 is `latin1_swedish_ci` and -250 is `gb18030_unicode_520_ci`. The others are not collations.
+    for id in [-8, -250, -2048, i32::MIN] {
         assert_eq!(Collation::from_id(id).map_err(|error| error.code()), Err(None));
     }
 }
@@ -75,6 +76,13 @@ fn letter_case_matches_tidb() {
         let mapped = [charset.to_upper(text.as_bytes()), charset.to_lower(text.as_bytes())];
         assert_eq!(mapped.map(|text| crc32fast::hash(&text)), checksums, "{charset:?}");
     }
+}
+
+#[test]
+fn gb18030_has_its_own_letter_case() {
+    let text = "éÉ µς ǅ ɜꞫ აᲐ".as_bytes();
+    assert_eq!(Charset::Gb18030.to_upper(text), "ÉÉ µς ǅ ɜꞫ აᲐ".as_bytes());
+    assert_eq!(Charset::Gb18030.to_lower(text), "éé μσ ǆ ɜꞫ აᲐ".as_bytes());
 }
 
 #[test]

@@ -118,7 +118,14 @@ impl Time {
         if self.is_zero() { Ok(self) } else { self.with_micros(target.to_local(self.to_instant(source)?)) }
     }
 
-    fn to_instant(self, zone: &TimeZone) -> Result<i64> {
+    /// Returns the instant at which the zone's offset changes, if the time is close to one. As in TiDB, a day that the
+    /// month lacks counts into the neighbouring month.
+    pub(crate) fn nearest_zone_change(self, zone: &TimeZone) -> Option<i64> {
+        zone.change_near(self.fields().days() * MICROS_PER_DAY + self.fields().clock_micros())
+    }
+
+    /// Returns the microseconds since 0000-01-01 UTC, or an error if the calendar or the zone has no such time.
+    pub(crate) fn to_instant(self, zone: &TimeZone) -> Result<i64> {
         zone.to_instant(self.fields().to_micros()?).ok_or_else(|| self.fields().invalid())
     }
 }

@@ -83,7 +83,7 @@ impl TimeFields {
     }
 
     /// Returns the microseconds since midnight.
-    pub(super) fn clock_micros(self) -> i64 {
+    pub(crate) fn clock_micros(self) -> i64 {
         i64::from((self.hour * 60 + self.minute) * 60 + self.second) * MICROS_PER_SECOND + i64::from(self.micro)
     }
 

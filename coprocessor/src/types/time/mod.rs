@@ -22,6 +22,7 @@ use std::fmt::{self, Display};
 pub use datetime::{Time, TimeFields, TimeKind};
 pub use duration::Duration;
 pub use zone::TimeZone;
+pub(crate) use zone::UNIX_EPOCH;
 
 use crate::{Error, EvalContext, Result, code};
 

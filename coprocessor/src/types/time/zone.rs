@@ -3,11 +3,11 @@
 use base::UnixTime;
 use jiff::Timestamp;
 
-use super::{MICROS_PER_DAY, MICROS_PER_SECOND};
+use super::{MICROS_PER_DAY, MICROS_PER_HOUR, MICROS_PER_SECOND};
 use crate::{Error, Result};
 
 /// The instant 1970-01-01 00:00:00 UTC.
-pub(super) const UNIX_EPOCH: i64 = 719_528 * MICROS_PER_DAY;
+pub(crate) const UNIX_EPOCH: i64 = 719_528 * MICROS_PER_DAY;
 
 /// A session's time zone.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ impl TimeZone {
     }
 
     /// Returns the local time of an instant.
-    pub(super) fn to_local(&self, instant: i64) -> i64 {
+    pub(crate) fn to_local(&self, instant: i64) -> i64 {
         instant + self.offset_at(instant)
     }
 
@@ -79,8 +79,24 @@ impl TimeZone {
     /// Returns the instant of a local time, or `None` if the zone skips it. For a repeated time it agrees with TiDB:
     /// the first instant west of Greenwich, and the second east of it.
     pub(super) fn to_instant(&self, local: i64) -> Option<i64> {
-        let instant = local - self.offset_at(local - self.offset_at(local));
+        let instant = self.estimate_instant(local);
         (self.to_local(instant) == local).then_some(instant)
+    }
+
+    /// Returns the instant at which the offset changes, if that is within four hours of a local time.
+    pub(super) fn change_near(&self, local: i64) -> Option<i64> {
+        const DISTANCE_MAX: i64 = 4 * MICROS_PER_HOUR;
+        let Rules::Named(zone) = &self.0 else { return None };
+        let instant = self.estimate_instant(local);
+        // The search starts after a whole second.
+        let before = Timestamp::from_second((instant - DISTANCE_MAX - UNIX_EPOCH - 1).div_euclid(MICROS_PER_SECOND));
+        let change = UNIX_EPOCH + zone.following(before.ok()?).next()?.timestamp().as_microsecond();
+        (change <= instant + DISTANCE_MAX).then_some(change)
+    }
+
+    /// Is exact unless the zone skips the local time.
+    fn estimate_instant(&self, local: i64) -> i64 {
+        local - self.offset_at(local - self.offset_at(local))
     }
 
     fn offset_at(&self, instant: i64) -> i64 {

@@ -1,0 +1,91 @@
+//! Plans over columns in the character set gb18030.
+
+use coprocessor::{ANALYZE, DAG};
+use proto::tipb::{
+    AnalyzeColumnsReq, AnalyzeReq, AnalyzeType, ColumnInfo, DagRequest, Executor, Expr, ExprType, FieldType,
+    ScalarFuncSig as Sig,
+};
+use test_plans::*;
+
+use crate::support::{Row, run, select};
+
+const CHINESE_CI: i32 = -248;
+const BIN: i32 = -249;
+/// In the order of their codes: 61, 8140, 9439FC36, B0A1 and D6D0.
+const WORDS: [&str; 5] = ["a", "丂", "😀", "啊", "中"];
+
+fn table() -> Store {
+    (0..).zip(WORDS.iter().rev()).map(|(id, word)| (row_key(id), row_v2(&[(2, Cell::text(word))], false))).collect()
+}
+
+fn words(collation: i32) -> ColumnInfo {
+    ColumnInfo { collation, ..column(2, TEXT) }
+}
+
+fn plan(collation: i32, executors: &[Executor]) -> DagRequest {
+    dag([&[table_scan(&[words(collation)], &[], false)], executors].concat(), 1)
+}
+
+fn collated(collate: i32, expr: Expr) -> Expr {
+    Expr { field_type: expr.field_type.clone().map(|field| FieldType { collate, ..field }), ..expr }
+}
+
+fn rows<'a>(words: impl IntoIterator<Item = &'a str>) -> Vec<Row> {
+    words.into_iter().map(|word| vec![Cell::text(word)]).collect()
+}
+
+fn text(text: &str) -> Expr {
+    constant(Cell::text(text))
+}
+
+#[test]
+fn gb18030_bin_orders_by_code_and_matches_bytes() {
+    let filtered = |condition| select(&table(), &plan(BIN, &[selection(vec![collated(BIN, condition)])]));
+    let sorted = select(&table(), &plan(BIN, &[top_n(5, vec![by(input(0), false)], Vec::new())]));
+    assert_eq!(sorted, rows(WORDS));
+    assert_eq!(filtered(call(Sig::EqString, INT, &[input(0), text("中 ")])), rows(["中"]));
+    assert_eq!(filtered(call(Sig::LikeSig, INT, &[input(0), text("_"), constant(Cell::Int(92))])), rows(["a"]));
+}
+
+#[test]
+fn gb18030_chinese_ci_works_without_its_weights() {
+    let selected = |executors: &[Executor]| select(&table(), &plan(CHINESE_CI, executors));
+    let all = rows(WORDS.into_iter().rev());
+    assert_eq!(selected(&[]), all);
+    assert_eq!(selected(&[projection(vec![input(0)])]), all);
+    let length = collated(CHINESE_CI, call(Sig::Length, INT, &[call(Sig::ToBinary, TEXT, &[input(0)])]));
+    let is_long = collated(CHINESE_CI, call(Sig::GtInt, INT, &[length, constant(Cell::Int(2))]));
+    assert_eq!(selected(&[selection(vec![is_long])]), rows(["😀"]));
+    let count = aggregation(vec![aggregate(ExprType::Count, INT, &[input(0)])], Vec::new(), false);
+    assert_eq!(selected(&[count]), [[Cell::Int(5)]]);
+}
+
+#[test]
+fn gb18030_chinese_ci_is_refused_where_it_would_compare() {
+    let filter = |sig, args: &[Expr]| selection(vec![collated(CHINESE_CI, call(sig, INT, args))]);
+    let pair = [input(0), text("a")];
+    let executors = [
+        filter(Sig::EqString, &pair),
+        filter(Sig::InString, &pair),
+        filter(Sig::Strcmp, &pair),
+        filter(Sig::FieldString, &pair),
+        filter(Sig::LikeSig, &[input(0), text("a"), constant(Cell::Int(92))]),
+        top_n(1, vec![by(input(0), false)], Vec::new()),
+        limit(1, vec![by(input(0), false)]),
+        aggregation(Vec::new(), vec![input(0)], false),
+        aggregation(vec![aggregate(ExprType::Max, TEXT, &[input(0)])], Vec::new(), false),
+    ];
+    let columns = AnalyzeColumnsReq {
+        bucket_size: 8,
+        sample_size: 8,
+        sketch_size: 8,
+        columns_info: vec![words(CHINESE_CI)],
+        ..Default::default()
+    };
+    let analyze = AnalyzeReq { tp: AnalyzeType::TypeFullSampling.into(), col_req: Some(columns), ..Default::default() };
+    let plans = executors.map(|executor| request(DAG, &plan(CHINESE_CI, &[executor])));
+    for (number, request) in plans.into_iter().chain([request(ANALYZE, &analyze)]).enumerate() {
+        let error = run(&table(), &request, 256).other_error;
+        assert!(error.contains("gb18030_chinese_ci"), "request {number}: {error:?}");
+    }
+}
