@@ -28,6 +28,8 @@ seaweedfs_version=4.18
 
 export BASALT_TIDB=$BASALT_CACHE/tidb-$version
 export BASALT_REALTIKV=$BASALT_CACHE/realtikv-$version
+BASALT_TIDB_ALIASED=$BASALT_CACHE/tidb-aliased-$version-$(cksum <tests/tidb/differential/aliases.go | cut -d' ' -f1)/tidb-server
+export BASALT_TIDB_ALIASED
 export BASALT_GO_TPC=$BASALT_CACHE/go-tpc-$tpc_version/go-tpc
 BASALT_TICDC=$BASALT_CACHE/ticdc-$(awk '$2 == "github.com/pingcap/tiflow" { print $3 }' tests/ticdc/go.mod)/cdc
 export BASALT_TICDC
@@ -44,9 +46,21 @@ build_once() (
   mv "$directory.partial" "$directory"
 )
 
-build_tidb() {
+go_build() {
   GOGC=600 go -C tests/tidb build -tags codes -gcflags=all=-dwarf=false \
-    -ldflags "-s -w -X $module/pkg/parser/mysql.TiDBReleaseVersion=$release" -o "$1/" tool
+    -ldflags "-s -w -X $module/pkg/parser/mysql.TiDBReleaseVersion=$release" "$@"
+}
+
+build_tidb() {
+  go_build -o "$1/" tool
+}
+
+# The differential test's TiDB has one more file in its main package. Go's cache has all other packages from build_tidb.
+build_aliased_tidb() {
+  mkdir -p "$1/main"
+  cp "$BASALT_TIDB_SOURCE/cmd/tidb-server/main.go" tests/tidb/differential/aliases.go "$1/main"
+  go_build -o "$1/tidb-server" "$1"/main/*.go
+  rm -rf "$1/main"
 }
 
 # The tests need failpoints, which failpoint-ctl writes into a copy of the source. TiDB's packages are compiled without
@@ -106,7 +120,7 @@ python=$(python_environment tests/tidb/requirements.txt)/bin/python
 export BASALT_BIN=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt} BASALT_TARGET_DIR
 
 case $command in
-  suite | realtikv | test)
+  suite | realtikv | differential | test)
     go -C tests/tidb mod download "$module"
     BASALT_TIDB_SOURCE=$(go -C tests/tidb list -m -f '{{.Dir}}' "$module")
     export BASALT_TIDB_SOURCE
@@ -118,6 +132,10 @@ esac
 
 if [ "$command" = realtikv ]; then
   build_once "$BASALT_REALTIKV/txntest.test" "TiDB's Go tests" build_realtikv
+fi
+
+if [[ $command == differential || $command == test ]]; then
+  build_once "$BASALT_TIDB_ALIASED" "TiDB for the differential test" build_aliased_tidb
 fi
 
 if [[ " $* " == *" ticdc_tpcc "* || " $* " == *" ticdc "* ]]; then

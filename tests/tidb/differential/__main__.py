@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import time
 from dataclasses import replace
@@ -14,6 +15,7 @@ from harness.process import Failure
 from harness.sql import Session
 
 from . import coverage, executors, expressions
+from .aliases import aliased, has_aliases
 from .families import FAMILIES
 from .report import Report
 from .tables import open_database
@@ -43,10 +45,14 @@ def compare(session: Session, options: argparse.Namespace) -> list[str]:
     open_database(session)
     if set(names) & set(FAMILIES):
         expressions.create_tables(session)
+    is_aliased = has_aliases(session)
+    if not is_aliased:
+        print("SKIPPED: the functions of later versions, since this TiDB was built without aliases.go")
     for name in names:
         started, report = time.monotonic(), Report(options.verbose)
         if name in FAMILIES:
             cases = [case for case in FAMILIES[name]() if options.match.search(case.sql())]
+            cases = [case for case in cases if is_aliased or aliased(case.sql()) == case.sql()]
             expressions.Checker(session, report, options.errors).check(cases)
         else:
             executors.create_tables(session)
@@ -75,7 +81,11 @@ def main() -> None:
         with Session(options.port) as session:
             problems = compare(session, options)
     else:
-        layout = replace(cli.layout(options), tidb_config=Path(__file__).resolve().with_name("tidb.toml"))
+        layout = replace(
+            cli.layout(options),
+            tidb_server=Path(os.environ["BASALT_TIDB_ALIASED"]),
+            tidb_config=Path(__file__).resolve().with_name("tidb.toml"),
+        )
         with running(layout) as cluster, cluster.session() as session:
             problems = compare(session, options)
             if cluster.nodes:

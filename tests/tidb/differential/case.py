@@ -23,6 +23,8 @@ class Case:
     """The units in the last place by which a floating-point result may differ."""
     is_write: bool = False
     """Evaluated in a statement that writes, where many warnings are errors."""
+    is_vectorized: bool = False
+    """Must agree with TiDB's vectorised evaluator, which is the default one. Otherwise either evaluator will do."""
 
     def columns(self) -> list[tuple[int, str]]:
         """The slot's number and the type of each operand that is a column."""

@@ -22,6 +22,7 @@ PUSHED = """
     {Add,Sub}Date{N,String,Datetime,Duration}{N,String} {Add,Sub}DateDuration{N,String}Datetime
     Date DateDiff DateFormatSig Year Month MonthName DayOf{Month,Week,Year} Week{WithMode,WithoutMode,OfYear}
     Hour Minute Second MicroSecond MakeDate MakeTime TimeToSec FromDays SysDate{With,Without}Fsp
+    UnixTimestamp{Int,Dec} FromUnixTime{1,2}Arg TimestampDiff StrToDate{Date,Datetime,Duration}
     Json{Type,Extract,Unquote,Object,Array,ArrayAppend,Merge,MergePatch,Set,Insert,Replace,Remove,Length}Sig
     Json{Contains,MemberOf}Sig JsonValid{Json,String,Others}Sig
     Vec{Dims,AsText,L2Norm,L1Distance,L2Distance,CosineDistance,NegativeInnerProduct}Sig

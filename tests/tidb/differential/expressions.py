@@ -1,7 +1,8 @@
 """Evaluates expressions in the store and in TiDB, and narrows each difference down to one row.
 
 TiDB pushes few projections, but any argument of an aggregate. So an expression is read as `max(expression)`, grouped by
-a column that is different in every row. A store is right if it agrees with either of TiDB's evaluators.
+a column that is different in every row. A store is right if it agrees with either of TiDB's evaluators,
+unless the case names one.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from contextlib import contextmanager
 from harness.process import Failure
 from harness.sql import Session, SqlError
 
+from .aliases import aliased
 from .case import SLOTS, Case
 from .outcome import WARNINGS_MAX, Outcome, first_difference, is_pushed, observe
 from .report import Report
@@ -68,8 +70,8 @@ def _statement(cases: Sequence[Case], rows: Sequence[int], table: str) -> str:
     if len(rows) <= rows[-1] - rows[0]:
         condition += f" and g in ({', '.join(map(str, rows))})"
     results = ", ".join(f"max({case.sql()})" for case in cases)
-    hint = "/*+ agg_to_cop() hash_agg() */" if table == STORED else ""
-    query = f"select {hint} g, {results} from {table} where {condition} group by g order by g"
+    columns = f"/*+ agg_to_cop() hash_agg() */ g, {aliased(results)}" if table == STORED else f"g, {results}"
+    query = f"select {columns} from {table} where {condition} group by g order by g"
     return f"replace into sink {query}" if cases[0].is_write else query
 
 
@@ -94,16 +96,18 @@ class Checker:
         self._twin = TWIN
 
     def check(self, cases: Iterable[Case]) -> None:
-        def kind(case: Case) -> tuple[str, bool, int, bool]:
-            return case.settings, case.is_write, case.ulps, len(case.columns()) > 1
+        def kind(case: Case) -> tuple[str, bool, bool, int, bool]:
+            return case.settings, case.is_write, case.is_vectorized, case.ulps, len(case.columns()) > 1
 
-        for (settings, is_write, _, _), group in itertools.groupby(sorted(cases, key=kind), kind):
+        for (settings, is_write, is_vectorized, _, _), group in itertools.groupby(sorted(cases, key=kind), kind):
             # Expressions over the same operands tend to raise warnings together, which spares the other batches.
             similar = sorted(group, key=lambda case: case.operands)
             size = 1 if is_write else BATCH
+            use_vectors(self._session, is_vectorized)
             with configured(self._session, settings):
                 for start in range(0, len(similar), size):
                     self._check_batch(similar[start : start + size])
+        use_vectors(self._session, False)
 
     def _observe(self, cases: Sequence[Case], rows: Sequence[int], is_stored: bool) -> Outcome:
         outcome = observe(self._session, _statement(cases, rows, STORED if is_stored else self._twin))
@@ -198,7 +202,7 @@ class Checker:
         if len(rows) == 1:
             if is_equal or expected.is_lenient_form_of(actual):
                 return True
-            if self._observe_vectorized(case, rows).agrees(actual, case.ulps):
+            if not case.is_vectorized and self._observe_vectorized(case, rows).agrees(actual, case.ulps):
                 return True
             self._report_row(case, rows[0], expected, actual)
             return False

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from .case import Case, alike, approximate, calls, crossed, infix, under
-from .tables import LAX_MODE
-from .values import EVALUATED, INTEGERS, NUMBERS, OTHER_NUMBERS, SCALARS, STRINGS, TIMES, TIMES_OF_DAY
+from .dates import PARTS, date_conversions, date_operands
+from .tables import LAX_MODE, ZONES
+from .values import EVALUATED, INTEGERS, NUMBERS, OTHER_NUMBERS, SCALARS, STRINGS, TIMES
 
-ZONES = [f"time_zone = '{zone}'" for zone in ("America/New_York", "Australia/Lord_Howe", "-09:30")]
 COMPARISONS = infix("< <= > >= = != <=>")
 CONSTANTS = {
     "i64": ("-1", "18446744073709551615", "1.5", "'1'", "null"),
@@ -161,10 +161,7 @@ def date_arithmetic() -> Iterator[Case]:
 
 
 def times() -> Iterator[Case]:
-    parts = calls("date year month monthname dayofmonth dayofweek dayofyear week weekofyear")
-    parts += calls("hour minute second microsecond time_to_sec")
-    yield from crossed(parts, (*TIMES, *TIMES_OF_DAY, "moment", "i64"))
-    yield from under(ZONES, crossed(parts, ["stamp6", "micros"]))
+    yield from under(ZONES, crossed(PARTS, ["stamp6", "micros"]))
     yield from crossed(["week({a}, {b})"], ["date"], ["small", *map(str, range(8))])
     yield from alike(["datediff({a}, {b})"], TIMES)
     yield from crossed(["date_format({a}, {b})"], ["micros", "date", "stamp6"], ["format", "'%x%v %X%V %j %D %W'"])
@@ -214,6 +211,6 @@ FAMILIES = {
     family.__name__: family
     for family in (
         *(casts, comparison, choice, logic, arithmetic, mathematics, strings, patterns),
-        *(date_arithmetic, times, json, vectors, other, writes),
+        *(date_arithmetic, times, date_operands, date_conversions, json, vectors, other, writes),
     )
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass, field
 
 from harness.sql import Row, Session, SqlError, text
@@ -11,8 +12,13 @@ from harness.sql import Row, Session, SqlError, text
 WARNINGS_MAX = 64
 # TiDB shows every other code of a store's errors and warnings as 1105.
 KEPT_CODES = {1292, 1365, 1690}
+# TiDB has a code of its own for some malformed dates. A store cannot send it, and uses that of all other invalid dates.
+MALFORMED_DATE, INVALID_VALUE = 8034, 1292
 # The kind of error 3854: bytes are invalid in a character set.
 CANNOT_CONVERT = "Cannot convert"
+GO_FAILURE = re.compile(
+    r"strconv\.Atoi: |runtime error: slice bounds|Truncated incorrect time value: '-?\d+:\d+:(-0|[\d.]+e-\d+)'"
+)
 
 
 @dataclass
@@ -36,9 +42,10 @@ class Outcome:
     def is_go_failure(self) -> bool:
         """Whether TiDB failed by a defect of its own, with a panic or a raw error of Go's library.
 
-        It does for a date that ends in a letter, and for JSON_UNQUOTE of a surrogate pair.
+        It does for a date that ends in a letter, and for JSON_UNQUOTE of a surrogate pair. Its MAKETIME cannot read the
+        seconds that Go has written as -0 or with an exponent.
         """
-        return bool(self.error) and self.message.startswith(("strconv.Atoi: ", "runtime error: slice bounds"))
+        return bool(self.error) and GO_FAILURE.match(self.message) is not None
 
     def is_lenient_form_of(self, stored: Outcome) -> bool:
         """Whether TiDB only warned about a cast of invalid bytes that failed in the store, as it does in TiKV."""
@@ -54,6 +61,7 @@ class Outcome:
 
 def _kind(code: int, message: str) -> str:
     """Identifies an error or a warning by its code, or by its first words if a store's code would not arrive."""
+    code = INVALID_VALUE if code == MALFORMED_DATE else code
     return str(code) if code in KEPT_CODES else " ".join(message.split()[:2])
 
 

@@ -13,6 +13,7 @@ from harness.sql import Session
 
 # The default mode without its strictness. TiDB does not send the mode, so no other can be expected of a store.
 LAX_MODE = "NO_ZERO_IN_DATE,NO_ZERO_DATE,ERROR_FOR_DIVISION_BY_ZERO"
+ZONES = [f"time_zone = '{zone}'" for zone in ("America/New_York", "Australia/Lord_Howe", "-09:30")]
 DEFAULTS = "time_zone = '+00:00', sql_mode = default, div_precision_increment = default"
 
 

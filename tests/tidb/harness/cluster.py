@@ -36,6 +36,8 @@ class Layout:
     pd_port: int = 0
     """The port of the first PD member; 0 picks a free one."""
     starts_tidb: bool = True
+    tidb_server: Path | None = None
+    """A program to run instead of the stock one."""
     tidb_port: int = 0
     tidb_config: Path | None = None
     tidb_environment: Mapping[str, str] = field(default_factory=dict)
@@ -96,7 +98,7 @@ class Cluster:
     def _tidb(self) -> Process:
         layout = self.layout
         store, path = ("unistore", self.directory / "unistore") if layout.unistore else ("tikv", self.pd_addresses)
-        command = [tidb_program("tidb-server"), "--store", store, "--path", path]
+        command = [layout.tidb_server or tidb_program("tidb-server"), "--store", store, "--path", path]
         # By default TiDB listens on all interfaces, and has its socket and temporary files in /tmp.
         command += ["--host", HOST, "--status-host", HOST, "--advertise-address", HOST, "--socket", ""]
         command += ["-P", str(self.port), "--status", str(self.tidb_status_port)]
