@@ -39,7 +39,7 @@ macro_rules! call {
 impl PdClient {
     /// Allocates a cluster-wide unique id.
     pub async fn alloc_id(&self) -> Result<u64, PdClientError> {
-        let request = pdpb::AllocIdRequest { header: self.0.header() };
+        let request = pdpb::AllocIdRequest { header: self.0.header(), count: 0 };
         Ok(call!(self, alloc_id, request).await?.id)
     }
 

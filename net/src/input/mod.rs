@@ -69,7 +69,7 @@ impl Input {
     pub fn admit(&self, request: &mut HttpRequest) -> Result<Vec<String>, String> {
         let mut warnings = Warnings::default();
         request.query = self.admit_query(&request.query, &mut warnings)?;
-        if !request.body.trim_ascii().is_empty() {
+        if !request.body.trim_ascii().is_empty() && !matches!(self.body, Shape::Plain) {
             request.body = match (self.body.normalize(&request.body, &mut warnings), self.body) {
                 (Ok(body), _) => body.to_string().into(),
                 (Err(_), Shape::Object([])) => {

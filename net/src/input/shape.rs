@@ -33,6 +33,8 @@ pub enum Shape {
     Extended(Fields, Fields),
     /// A field that is unsafe to ignore, such as an option of the stock PD that Basalt cannot honour.
     Refused,
+    /// A request's whole body that is not JSON. Its handler gets it unchanged.
+    Plain,
 }
 
 impl Shape {
@@ -99,7 +101,7 @@ impl<'de> Visitor<'de> for Checker<'_> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self.shape {
-            Shape::Any => "a value",
+            Shape::Any | Shape::Plain => "a value",
             Shape::Bool => "true or false",
             Shape::Unsigned => "an unsigned integer",
             Shape::Text => "a string",

@@ -21,6 +21,17 @@ impl Keyspace for KeyspaceHandler {
         Ok(LoadKeyspaceResponse { header, keyspace })
     }
 
+    async fn load_keyspace_by_id(
+        &self,
+        _: CallContext,
+        request: LoadKeyspaceByIdRequest,
+    ) -> Result<LoadKeyspaceResponse, Status> {
+        self.0.check_request(request.header.as_ref())?;
+        let keyspace = self.0.read(|state| state.keyspace(request.id)).await?;
+        let (header, keyspace) = self.0.split_result(keyspace.ok_or(KeyspaceError::NotFound).map(Some));
+        Ok(LoadKeyspaceResponse { header, keyspace })
+    }
+
     async fn watch_keyspaces(
         &self,
         _: CallContext,
@@ -46,8 +57,9 @@ impl Keyspace for KeyspaceHandler {
         request: UpdateKeyspaceStateRequest,
     ) -> Result<UpdateKeyspaceStateResponse, Status> {
         self.0.check_request(request.header.as_ref())?;
-        let now = executor::unix_time();
-        let command = self.0.write(|state| state.set_keyspace_state(request.id, request.state(), now));
+        let unknown = |_| Status::invalid_argument(format!("unknown keyspace state {}", request.state));
+        let (to, now) = (KeyspaceState::try_from(request.state).map_err(unknown)?, executor::unix_time());
+        let command = self.0.write(|state| state.set_keyspace_state(request.id, to, now));
         let (header, keyspace) = self.0.split_result(command.await?.map(Some));
         Ok(UpdateKeyspaceStateResponse { header, keyspace })
     }

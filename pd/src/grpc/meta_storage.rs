@@ -37,13 +37,8 @@ impl MetaStorageHandler {
 impl MetaStorage for MetaStorageHandler {
     async fn get(&self, _: CallContext, request: GetRequest) -> Result<GetResponse, Status> {
         self.check_request(request.header.as_ref())?;
-        let query = RangeQuery {
-            key: request.key,
-            end: request.range_end,
-            limit: request.limit,
-            revision: request.revision,
-            ..RangeQuery::default()
-        };
+        let (key, end) = auth::resource_groups::intended_range(request.key, request.range_end);
+        let query = RangeQuery { key, end, limit: request.limit, revision: request.revision, ..RangeQuery::default() };
         let (found, revision) = self.0.read(|state| (state.space().range(&query), state.space().revision())).await?;
         Ok(match found {
             Ok(found) => GetResponse {
@@ -75,14 +70,17 @@ impl MetaStorage for MetaStorageHandler {
         self.check_request(request.header.as_ref())?;
         check_not_reserved(&self.0, &request.key)?;
         let command = |state: &mut State| {
-            let before = state.space().get(&request.key).cloned();
-            state.commit(vec![Op::delete(request.key.clone())]);
-            (before, state.space().revision())
+            let before = state.space().slice(&request.key, &request.range_end);
+            if before.keys().any(|key| state.is_reserved(key)) {
+                return Err(Status::permission_denied("etcdserver: permission denied"));
+            }
+            state.commit(before.keys().cloned().map(Op::delete).collect());
+            Ok((before, state.space().revision()))
         };
-        let (before, revision) = self.0.write(command).await?;
-        let deleted = i64::from(before.is_some());
-        let prev_kvs = before.filter(|_| request.prev_kv).map(|record| key_value(&request.key, &record));
-        Ok(DeleteResponse { header: self.header(revision), deleted, prev_kvs: prev_kvs.into_iter().collect() })
+        let (before, revision) = self.0.write(command).await??;
+        let deleted = i64::try_from(before.len()).unwrap_or(i64::MAX);
+        let prev_kvs = before.iter().filter(|_| request.prev_kv).map(|(key, record)| key_value(key, record)).collect();
+        Ok(DeleteResponse { header: self.header(revision), deleted, prev_kvs })
     }
 }
 

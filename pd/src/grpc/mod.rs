@@ -15,12 +15,13 @@ mod heartbeat;
 mod keyspace;
 mod meta_storage;
 mod pd;
-mod pd_extensions;
 mod pd_gc;
 mod pd_operators;
+mod pd_queries;
 mod pd_recover;
 mod pd_regions;
 mod pd_scans;
+mod pd_service;
 mod pd_stores;
 mod pd_timestamps;
 mod resource_manager;
@@ -35,7 +36,6 @@ use proto::corepb::{CORE_SCHEDULER_METHODS, CORE_SCHEDULER_NAME, CoreSchedulerSe
 use proto::etcdserverpb::{KvService, LeaseService};
 use proto::keyspacepb::KeyspaceService;
 use proto::meta_storagepb::MetaStorageService;
-use proto::pdpb::PdService;
 use proto::resource_manager::{RESOURCE_MANAGER_METHODS, RESOURCE_MANAGER_NAME, ResourceManagerService};
 use proto::rpc::{Service, Shape};
 use proto::{etcdserverpb, keyspacepb, meta_storagepb, pdpb};
@@ -43,10 +43,9 @@ use std::rc::Rc;
 
 /// Creates the leader's services.
 pub(crate) fn services(leader_state: &Rc<LeaderState>) -> Vec<Rc<dyn Service>> {
-    let pd = PdService::new(Rc::new(pd::PdHandler(Rc::clone(leader_state))));
     let etcd = Rc::new(etcd::EtcdHandler(Rc::clone(leader_state)));
     vec![
-        Rc::new(pd_extensions::ExtendedPdService { inner: pd, leader_state: Rc::clone(leader_state) }),
+        Rc::new(pd_service::LeaderPdService::new(Rc::clone(leader_state))),
         Rc::new(ResourceManagerService::new(Rc::new(resource_manager::ResourceManagerHandler(Rc::clone(
             leader_state,
         ))))),
@@ -62,8 +61,6 @@ pub(crate) fn services(leader_state: &Rc<LeaderState>) -> Vec<Rc<dyn Service>> {
 /// `Maintenance` are not listed, because each member serves them directly.
 pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (pdpb::PD_NAME, pdpb::PD_METHODS),
-    (pdpb::PD_NAME, pd_extensions::EXTENSION_METHODS),
-    (pdpb::PD_NAME, gc_state::GC_METHODS),
     (RESOURCE_MANAGER_NAME, RESOURCE_MANAGER_METHODS),
     (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
     (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),

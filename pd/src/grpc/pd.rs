@@ -1,5 +1,5 @@
-//! The leader's method table for `pdpb.PD`. Sibling modules implement the methods. Every member serves GetMembers and
-//! GetClusterInfo (`crate::member`).
+//! The leader's method table for `pdpb.PD`. Sibling modules implement the methods. Every member serves GetMembers,
+//! GetClusterInfo and the streams of QueryRegion (`crate::member`).
 //!
 //! SyncRegions, SyncMaxTS and GetDCLocationInfo are not served because only stock PD members call them on each other.
 //! WatchGCSafePointV2 is not served by stock PD either.
@@ -8,10 +8,10 @@ use super::global_config::{load_global_config, store_global_config, watch_global
 use super::heartbeat::{serve_bucket_reports, serve_region_heartbeats};
 use super::pd_stores::{put_store, store_heartbeat};
 use super::pd_timestamps::serve_tso;
-use super::{disconnected_peers, pd_gc, pd_operators, pd_regions, pd_scans, pd_stores, pd_timestamps};
+use super::{disconnected_peers, gc_state, pd_gc, pd_operators, pd_regions, pd_scans, pd_stores, pd_timestamps};
 use crate::leader::LeaderState;
 use crate::leader::recovery::learn_from_store;
-use pd_core::state::{STORE_START, StoreStart};
+use pd_core::state::{Marker, STORE_START, StoreStart};
 use proto::pdpb::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;
@@ -56,7 +56,7 @@ impl Pd for PdHandler {
         _request: IsSnapshotRecoveringRequest,
     ) -> Result<IsSnapshotRecoveringResponse, Status> {
         self.0.check_serving()?;
-        let marked = self.0.read(|state| state.is_snapshot_recovering()).await?;
+        let marked = self.0.read(|state| state.is_marked(Marker::SnapshotRecovering)).await?;
         Ok(IsSnapshotRecoveringResponse { header: self.0.header(), marked })
     }
 
@@ -184,6 +184,14 @@ impl Pd for PdHandler {
         pd_gc::update_gc_safe_point_v2: UpdateGcSafePointV2Request => UpdateGcSafePointV2Response;
         pd_gc::update_service_safe_point_v2: UpdateServiceSafePointV2Request => UpdateServiceSafePointV2Response;
         pd_gc::get_all_gc_safe_point_v2: GetAllGcSafePointV2Request => GetAllGcSafePointV2Response;
+        gc_state::advance_gc_safe_point: AdvanceGcSafePointRequest => AdvanceGcSafePointResponse;
+        gc_state::advance_txn_safe_point: AdvanceTxnSafePointRequest => AdvanceTxnSafePointResponse;
+        gc_state::set_gc_barrier: SetGcBarrierRequest => SetGcBarrierResponse;
+        gc_state::delete_gc_barrier: DeleteGcBarrierRequest => DeleteGcBarrierResponse;
+        gc_state::set_global_gc_barrier: SetGlobalGcBarrierRequest => SetGlobalGcBarrierResponse;
+        gc_state::delete_global_gc_barrier: DeleteGlobalGcBarrierRequest => DeleteGlobalGcBarrierResponse;
+        gc_state::get_gc_state: GetGcStateRequest => GetGcStateResponse;
+        gc_state::get_all_keyspaces_gc_states: GetAllKeyspacesGcStatesRequest => GetAllKeyspacesGcStatesResponse;
         pd_timestamps::report_min_resolved_ts: ReportMinResolvedTsRequest => ReportMinResolvedTsResponse;
     }
 }

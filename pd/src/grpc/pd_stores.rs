@@ -40,10 +40,18 @@ pub(super) async fn is_bootstrapped(
     Ok(IsBootstrappedResponse { header: leader_state.header(), bootstrapped })
 }
 
-pub(super) async fn alloc_id(leader_state: &LeaderState, _: AllocIdRequest) -> Result<AllocIdResponse, Status> {
-    let id = leader_state.write(|state| state.alloc_id(1)).await?;
+/// The maximum number of ids per request.
+const ALLOC_COUNT_MAX: u32 = 1 << 20;
+
+pub(super) async fn alloc_id(leader_state: &LeaderState, request: AllocIdRequest) -> Result<AllocIdResponse, Status> {
+    if request.count > ALLOC_COUNT_MAX {
+        let text = format!("cannot allocate {} ids at once; the limit is {ALLOC_COUNT_MAX}", request.count);
+        return Ok(AllocIdResponse { header: leader_state.error(ErrorType::Unknown, text), id: 0, count: 0 });
+    }
+    let id = leader_state.write(|state| state.alloc_id(request.count)).await?;
     ids_allocated(leader_state, id);
-    Ok(AllocIdResponse { header: leader_state.header(), id })
+    let count = if request.count > 1 { request.count } else { 0 };
+    Ok(AllocIdResponse { header: leader_state.header(), id, count })
 }
 
 pub(super) async fn get_store(

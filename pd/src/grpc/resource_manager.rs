@@ -1,7 +1,7 @@
 //! The `resource_manager.ResourceManager` service: resource groups and their tokens.
 
 use crate::leader::LeaderState;
-use pd_core::state::{ResourceGroupError, State};
+use pd_core::state::{GroupId, ResourceGroupError, State, keyspace_of};
 use prost::Message as _;
 use proto::resource_manager::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
@@ -24,7 +24,7 @@ impl ResourceManagerHandler {
         self.0.check_size(group.encoded_len())?;
         let command = |state: &mut State| {
             if must_exist {
-                state.resource_group(&group.name)?;
+                state.resource_group(&GroupId::of(&group))?;
             }
             state.put_resource_group(group.clone())?;
             self.0.resource_usage.deposit(state, &mut group);
@@ -42,13 +42,11 @@ impl ResourceManager for ResourceManagerHandler {
         request: ListResourceGroupsRequest,
     ) -> Result<ListResourceGroupsResponse, Status> {
         let list = |state: &State| {
-            state
-                .resource_groups()
-                .into_iter()
-                .map(|group| self.0.resource_usage.describe(state, group, request.with_ru_stats))
-                .collect()
+            let describe = |group| self.0.resource_usage.describe(state, group, request.with_ru_stats);
+            let groups = state.resource_groups(keyspace_of(request.keyspace_id));
+            groups.map(|groups| groups.into_iter().map(describe).collect())
         };
-        Ok(ListResourceGroupsResponse { error: None, groups: self.0.read(list).await? })
+        Ok(ListResourceGroupsResponse { error: None, groups: self.0.read(list).await?? })
     }
 
     async fn get_resource_group(
@@ -57,7 +55,7 @@ impl ResourceManager for ResourceManagerHandler {
         request: GetResourceGroupRequest,
     ) -> Result<GetResourceGroupResponse, Status> {
         let get = |state: &State| {
-            let group = state.resource_group(&request.resource_group_name);
+            let group = state.resource_group(&GroupId::new(request.keyspace_id, &request.resource_group_name));
             group.map(|group| self.0.resource_usage.describe(state, group, request.with_ru_stats))
         };
         Ok(GetResourceGroupResponse { error: None, group: Some(self.0.read(get).await??) })
@@ -86,9 +84,8 @@ impl ResourceManager for ResourceManagerHandler {
         request: DeleteResourceGroupRequest,
     ) -> Result<DeleteResourceGroupResponse, Status> {
         self.0.check_serving()?;
-        let name = &request.resource_group_name;
-        let command =
-            |state: &mut State| state.delete_resource_group(name).map(|()| self.0.resource_usage.forget(name));
+        let id = GroupId::new(request.keyspace_id, &request.resource_group_name);
+        let command = |state: &mut State| state.delete_resource_group(&id).map(|()| self.0.resource_usage.forget(&id));
         self.0.write(command).await??;
         Ok(DeleteResourceGroupResponse { error: None, body: SUCCESS.to_owned() })
     }

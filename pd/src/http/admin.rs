@@ -6,6 +6,7 @@ use crate::leader::recovery::recover;
 use crate::leader::tso::raise_timestamps;
 use net::{HttpRequest, HttpResponse};
 use pd_core::schedule::config::as_number;
+use pd_core::state::Marker;
 use serde_json::{Value, json};
 use std::rc::Rc;
 
@@ -14,8 +15,9 @@ const ID_MAX: u64 = 1 << 53;
 
 pub(super) async fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     match path {
-        ["cluster", "markers", "snapshot-recovering"] => {
-            ok(json!({ "marked": leader_state.read(|state| state.is_snapshot_recovering()).await? }))
+        ["cluster", "markers", name] => {
+            let marker = Marker::named(name).ok_or_else(Failure::not_found)?;
+            ok(json!({ "marked": leader_state.read(|state| state.is_marked(marker)).await? }))
         }
         ["unsafe", "remove-failed-stores", "show"] => unsafe_recovery::show(leader_state).await,
         _ => Err(Failure::not_found()),
@@ -25,8 +27,9 @@ pub(super) async fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
 pub(super) async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&str]) -> Reply {
     match (request.method.as_str(), path) {
         ("DELETE", ["cache", "region", id]) => regions::drop_from_cache(leader_state, id),
-        (method @ ("POST" | "DELETE"), ["cluster", "markers", "snapshot-recovering"]) => {
-            leader_state.write(|state| state.set_snapshot_recovering(method == "POST")).await?;
+        (method @ ("POST" | "DELETE"), ["cluster", "markers", name]) => {
+            let marker = Marker::named(name).ok_or_else(Failure::not_found)?;
+            leader_state.write(|state| state.set_marker(marker, method == "POST")).await?;
             Ok(HttpResponse::text(200, ""))
         }
         ("POST", ["base-alloc-id"]) => skip_ids(leader_state, request).await,
@@ -45,7 +48,7 @@ async fn skip_ids(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let id =
         as_number(&body["id"]).filter(|id| *id <= ID_MAX).ok_or_else(|| Failure::bad_request("invalid id value"))?;
-    if !leader_state.read(|state| state.is_snapshot_recovering()).await? {
+    if !leader_state.read(|state| state.is_marked(Marker::SnapshotRecovering)).await? {
         return Err(Failure::new(403, "can only recover alloc id when recovering mark marked"));
     }
     crate::leader::recovery::skip_ids(leader_state, id).await?;

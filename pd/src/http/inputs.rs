@@ -3,6 +3,7 @@
 use net::HttpRequest;
 use net::input::Shape::{Any, Bool, Extended, List, Object, Refused, Text, Unsigned};
 use net::input::{Fields, Input, OTHER, OTHER_NAME, Param, Shape};
+use pd_core::schedule::BALANCE_RANGE;
 use serde_json::Value;
 
 /// The JSON of a placement rule.
@@ -50,6 +51,18 @@ const LABEL_RULE: Shape = Object(&[
 const STRINGS: Shape = Object(&[(OTHER, Text)]);
 const STORE_LIMIT: Fields = &[("rate", Any), ("type", Text)];
 const SCHEDULER: Fields = &[("name", Text), ("store_id", Any), ("ranges", Refused)];
+const RANGE_JOB: Fields = &[
+    ("name", Text),
+    ("alias", Text),
+    ("engine", Text),
+    ("rule", Text),
+    ("timeout", Text),
+    ("start-key", Text),
+    ("end-key", Text),
+];
+const AFFINITY_RANGES: Shape = List(&Object(RANGE));
+const AFFINITY_GROUPS: Shape = Object(&[(OTHER, Object(&[("ranges", AFFINITY_RANGES)]))]);
+const AFFINITY_CHANGES: Shape = List(&Object(&[("id", Text), ("ranges", AFFINITY_RANGES)]));
 const STORE_LIMITS: Shape = Object(&[(OTHER, Object(&[("add-peer", Any), ("remove-peer", Any)]))]);
 const SCHEDULERS: Shape =
     List(&Object(&[("type", Text), ("args", List(&Text)), ("disable", Bool), ("args-payload", Text)]));
@@ -100,15 +113,22 @@ pub(crate) fn of_route(request: &HttpRequest, path: &[&str]) -> Option<Input> {
         ("POST", ["pd", "api", "v1", rest @ ..]) => return post(rest, &request.body),
         ("DELETE", ["pd", "api", "v1", "store", _]) => Input::query(&[FORCE]),
         ("DELETE", ["pd", "api", "v1", "store", _, "label"]) => Input::body(Text),
+        ("PUT", ["pd", "api", "v1", "scheduler-config", BALANCE_RANGE, "job"]) => fields(RANGE_JOB),
+        ("DELETE", ["pd", "api", "v1", "scheduler-config", _, "job"]) => Input::query(&[("job-id", Param::Unsigned)]),
         ("DELETE", ["pd", "api", "v1", ..]) => Input::NONE,
 
         ("GET", ["pd", "api", "v2", "ready" | "readyz"]) => Input::query(&[("verbose", Param::Switch)]),
         ("GET", ["pd", "api", "v2", "keyspaces"]) => Input::query(&[("page_token", Param::Text), LIMIT]),
+        (_, ["pd", "api", "v2", "affinity-groups", rest @ ..]) => return affinity_groups(request, rest),
         // `pd-ctl` sends it. There are no keyspace groups to refresh.
         ("GET", ["pd", "api", "v2", "keyspaces", ..]) => Input::query(&[("force_refresh_group_id", Param::Switch)]),
         ("POST", ["pd", "api", "v2", "keyspaces"]) => fields(&[("name", Text), ("config", STRINGS)]),
         ("PUT", ["pd", "api", "v2", "keyspaces", _, "state"]) => fields(&[("state", Text)]),
-        ("PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => fields(&[("config", STRINGS)]),
+        ("PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => {
+            fields(&[("config", STRINGS), ("preconditions", STRINGS)])
+        }
+        ("PUT", ["pd", "api", "v2", "maintenance", _, _]) => Input::body(Shape::Plain),
+        ("DELETE", ["pd", "api", "v2", "maintenance", _, _]) => Input::NONE,
 
         // `auth::Change` refuses unknown fields itself.
         ("POST", ["basalt", "authorization"]) => Input::body(Any),
@@ -177,6 +197,7 @@ fn post(path: &[&str], body: &[u8]) -> Option<Input> {
         ["regions", "accelerate-schedule", ..] => Input { query: &[("limit", Param::Unsigned)], body: Object(RANGE) },
         ["operators"] => Input::body(operator(body)),
         ["checker" | "schedulers", _] => fields(&[("delay", Any)]),
+        ["schedulers"] if field(body, "name").is_some_and(|name| name == BALANCE_RANGE) => fields(RANGE_JOB),
         ["schedulers"] => fields(SCHEDULER),
         ["scheduler-config", pd_core::schedule::EVICT_LEADER, "config"] => {
             Input::body(Extended(SCHEDULER, &[("batch", Any)]))
@@ -191,6 +212,24 @@ fn post(path: &[&str], body: &[u8]) -> Option<Input> {
         ["admin", "unsafe", "remove-failed-stores"] => {
             fields(&[("stores", List(&Any)), ("auto-detect", Bool), ("timeout", Any)])
         }
+        _ => return None,
+    })
+}
+
+fn affinity_groups(request: &HttpRequest, path: &[&str]) -> Option<Input> {
+    Some(match (request.method.as_str(), path) {
+        ("GET", []) => Input::query(&[("ids", Param::Repeated(&Param::Text))]),
+        ("GET", _) => Input::NONE,
+        ("POST", []) if net::input::Query::parse(&request.query).bytes("delete").is_some() => {
+            Input { query: &[("delete", Param::Bytes)], body: Object(&[("ids", List(&Text)), ("force", Bool)]) }
+        }
+        ("POST", []) => Input {
+            query: &[("skip_exist_check", Param::Switch)],
+            body: Object(&[("affinity_groups", AFFINITY_GROUPS)]),
+        },
+        ("PATCH", []) => fields(&[("add", AFFINITY_CHANGES), ("remove", AFFINITY_CHANGES)]),
+        ("PUT", [_]) => fields(&[("leader_store_id", Unsigned), ("voter_store_ids", List(&Unsigned))]),
+        ("DELETE", [_]) => Input::query(&[FORCE]),
         _ => return None,
     })
 }

@@ -31,6 +31,7 @@ struct SetState {
 #[derive(Deserialize)]
 struct SetConfig {
     config: BTreeMap<String, Option<String>>,
+    preconditions: Option<BTreeMap<String, Option<String>>>,
 }
 
 pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, path: &[&str], query: &Query) -> Reply {
@@ -62,8 +63,9 @@ pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, pat
             ok(to_json(&changed.map_err(failure)?))
         }
         ("PATCH", [name, "config"]) => {
-            let SetConfig { config } = json_body(request)?;
-            let changed = leader_state.write(|state| state.set_keyspace_config(name, config)).await?;
+            let SetConfig { config, preconditions } = json_body(request)?;
+            let preconditions = preconditions.unwrap_or_default();
+            let changed = leader_state.write(|state| state.set_keyspace_config(name, config, &preconditions)).await?;
             ok(to_json(&changed.map_err(failure)?))
         }
         _ => Err(Failure::not_found()),
@@ -93,7 +95,7 @@ fn keyspace_response(keyspace: Option<KeyspaceMeta>) -> Reply {
 fn failure(error: KeyspaceError) -> Failure {
     let status = match error {
         KeyspaceError::NotFound => 404,
-        KeyspaceError::Exists => 409,
+        KeyspaceError::Exists | KeyspaceError::Precondition(_) => 409,
         KeyspaceError::Name(_) | KeyspaceError::Config | KeyspaceError::Transition { .. } => 400,
         KeyspaceError::Default | KeyspaceError::Full => 500,
     };

@@ -2,14 +2,17 @@
 //! serves are in `crate::member::http`.
 
 mod admin;
+mod affinity_groups;
 mod authorization;
 mod checkers;
 mod encoding;
 mod hot;
 pub(crate) mod inputs;
 mod keyspaces;
+mod maintenance;
 mod operators;
 pub(crate) mod process;
+mod range_jobs;
 mod region_labels;
 mod region_stats;
 mod regions;
@@ -24,6 +27,7 @@ use crate::leader::LeaderState;
 use crate::leader::regions::resolved_ts::resolved_ts_by_store;
 use encoding::{Query, unescape};
 use net::{HttpRequest, HttpResponse};
+use pd_core::schedule::BALANCE_RANGE;
 use pd_core::state::{GcScope, State};
 use proto::metapb::StoreState;
 use regions::parse_id;
@@ -98,6 +102,10 @@ async fn route(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Reply {
         ("GET", ["pd", "api", "v1", rest @ ..]) => get(leader_state, rest, &query).await,
         (_, ["pd", "api", "v1", rest @ ..]) => change(leader_state, request, rest, &query).await,
         (_, ["pd", "api", "v2", "keyspaces", rest @ ..]) => keyspaces::route(leader_state, request, rest, &query).await,
+        (_, ["pd", "api", "v2", "maintenance", rest @ ..]) => maintenance::route(leader_state, request, rest).await,
+        (_, ["pd", "api", "v2", "affinity-groups", rest @ ..]) => {
+            affinity_groups::route(leader_state, request, rest, &query).await
+        }
         ("GET", ["basalt", "user"]) => authorization::own_roles(request),
         (_, ["basalt", "authorization"]) => authorization::route(leader_state, request).await,
         ("GET", ["console", "data", "state"]) => ok_large(console::state(leader_state).await).await,
@@ -131,6 +139,9 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["checker", name] => checkers::status(leader_state, name),
         ["schedulers"] => schedulers::list(leader_state, query),
         ["schedulers", "diagnostic", name] => schedulers::diagnose(leader_state, name),
+        ["scheduler-config", BALANCE_RANGE] | ["scheduler-config", BALANCE_RANGE, "list"] => {
+            range_jobs::list(leader_state).await
+        }
         ["scheduler-config", rest @ ..] => schedulers::config(leader_state, rest),
         ["config", "rules", "region", id, "detail"] => rules::fit(leader_state, id),
         ["config", rest @ ..] if rules::is_route(rest) => rules::get(leader_state, rest).await,
@@ -171,6 +182,8 @@ async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&
         ("POST", ["schedulers"]) => schedulers::add(leader_state, request).await,
         ("POST", ["schedulers", name]) => schedulers::pause(leader_state, name, request),
         ("DELETE", ["schedulers", name]) => schedulers::remove(leader_state, name).await,
+        ("PUT", ["scheduler-config", BALANCE_RANGE, "job"]) => range_jobs::add(leader_state, request).await,
+        ("DELETE", ["scheduler-config", BALANCE_RANGE, "job"]) => range_jobs::cancel(leader_state, query).await,
         (_, ["scheduler-config", rest @ ..]) => schedulers::set_config(leader_state, request, rest).await,
         ("POST", ["config"] | ["config", "schedule"] | ["config", "replicate"]) => {
             settings::set(leader_state, path, &json_body(request)?, query).await

@@ -2,7 +2,7 @@
 
 use super::handle::LeaderState;
 use pd_core::resource::{Bucket, add_consumption};
-use pd_core::state::{State, token_bucket};
+use pd_core::state::{GroupId, State, token_bucket};
 use proto::resource_manager::*;
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The usage of the groups that clients have accessed in this term.
 #[derive(Default)]
-pub(crate) struct UsageTable(RefCell<BTreeMap<String, Usage>>);
+pub(crate) struct UsageTable(RefCell<BTreeMap<GroupId, Usage>>);
 
 struct Usage {
     bucket: Bucket,
@@ -25,8 +25,9 @@ impl UsageTable {
     /// Returns the usage of a group, with the group's current limit applied.
     fn of(&self, state: &State, group: &mut ResourceGroup) -> RefMut<'_, Usage> {
         let (limit, now) = (limit_of(group).into(), executor::now());
-        let create = || Usage { bucket: Bucket::new(limit, now), consumption: state.consumption(&group.name) };
-        let mut usage = RefMut::map(self.0.borrow_mut(), |all| all.entry(group.name.clone()).or_insert_with(create));
+        let create = |id: &GroupId| Usage { bucket: Bucket::new(limit, now), consumption: state.consumption(id) };
+        let mut usage =
+            RefMut::map(self.0.borrow_mut(), |all| all.entry(GroupId::of(group)).or_insert_with_key(create));
         usage.bucket.set_limit(limit, now);
         usage
     }
@@ -37,7 +38,7 @@ impl UsageTable {
         self.of(state, group).bucket.deposit(tokens);
     }
 
-    pub(crate) fn forget(&self, group: &str) {
+    pub(crate) fn forget(&self, group: &GroupId) {
         self.0.borrow_mut().remove(group);
     }
 
@@ -47,7 +48,8 @@ impl UsageTable {
         if let Some(bucket) = token_bucket(&mut group) {
             bucket.tokens = usage.bucket.balance(executor::now());
         }
-        ResourceGroup { ru_stats: with_stats.then_some(usage.consumption), ..group }
+        let keyspace_id = GroupId::of(&group).keyspace_value();
+        ResourceGroup { ru_stats: with_stats.then_some(usage.consumption), keyspace_id, ..group }
     }
 
     /// Records a client's consumption in one group and grants its tokens. As in PD, a request of background work or
@@ -58,15 +60,21 @@ impl UsageTable {
         batch: &TokenBucketsRequest,
         request: &TokenBucketRequest,
     ) -> Option<TokenBucketResponse> {
-        let mut group = state.resource_group(&request.resource_group_name).ok()?;
+        let id = GroupId::new(request.keyspace_id, &request.resource_group_name);
+        let mut group = state.resource_group(&id).ok()?;
         let mut usage = self.of(state, &mut group);
         add_consumption(&mut usage.consumption, &request.consumption_since_last_request.unwrap_or_default());
         if request.is_background {
             return None;
         }
-        let mut response = TokenBucketResponse { resource_group_name: group.name.clone(), ..Default::default() };
+        let mut response = TokenBucketResponse {
+            keyspace_id: id.keyspace_value(),
+            resource_group_name: id.name,
+            ..Default::default()
+        };
         if let Some(token_bucket_request::Request::RuItems(items)) = &request.request {
-            let wanted = items.request_r_u.iter().map(|item| item.value).sum();
+            let units = items.request_r_u.iter().filter(|item| item.r#type == RequestUnitType::Ru as i32);
+            let wanted = units.map(|item| item.value).sum();
             let period = Duration::from_millis(batch.target_request_period_ms);
             let grant = usage.bucket.acquire(executor::now(), batch.client_unique_id, wanted, period);
             // Report a fill rate of 0. The client adds the reported fill rate to the rate at which it releases the
@@ -94,8 +102,8 @@ pub(crate) async fn save_consumption(leader_state: Rc<LeaderState>) {
             continue;
         }
         let save = |state: &mut State| {
-            for (name, usage) in &*leader_state.resource_usage.0.borrow() {
-                state.set_consumption(name, &usage.consumption);
+            for (id, usage) in &*leader_state.resource_usage.0.borrow() {
+                state.set_consumption(id, &usage.consumption);
             }
         };
         // The next round repeats a failed save.

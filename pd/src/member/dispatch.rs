@@ -4,15 +4,18 @@
 //!   `pd-forwarded-host` names another member  ─▶ forwarded to that member
 //!   GetMembers and GetClusterInfo             ─▶ any member
 //!   etcd's KV, Lease and Watch                ─▶ any member; see `etcd`
+//!   QueryRegion                               ─▶ any member; see `region_queries`
 //!   everything else                           ─▶ the leader's services; "not leader" on other members
 //! ```
 
+use super::region_queries::QueryHandler;
 use super::{Member, etcd};
 use crate::grpc::SERVICES;
 use crate::leader::{LeaderState, not_leader};
 use bytes::Bytes;
 use executor::Class;
 use futures_util::FutureExt as _;
+use proto::pdpb::{PD_NAME, PdService};
 use proto::rpc::{self, CallContext, Channel as _, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
 use std::pin::pin;
 use std::rc::Rc;
@@ -27,13 +30,13 @@ static PATHS: OnceLock<net::MethodPaths> = OnceLock::new();
 /// Dispatches the requests of one service.
 pub(super) struct Dispatcher {
     name: &'static str,
+    methods: &'static [(&'static str, Shape)],
     member: Rc<Member>,
 }
 
 pub(super) fn dispatchers(member: &Rc<Member>) -> Vec<Rc<dyn Service>> {
-    let mut names: Vec<&'static str> = SERVICES.iter().map(|(name, _)| *name).collect();
-    names.dedup();
-    names.into_iter().map(|name| Rc::new(Dispatcher { name, member: Rc::clone(member) }) as Rc<dyn Service>).collect()
+    let dispatcher = |&(name, methods)| Rc::new(Dispatcher { name, methods, member: Rc::clone(member) }) as _;
+    SERVICES.iter().map(dispatcher).collect()
 }
 
 enum CallKind {
@@ -64,11 +67,6 @@ impl Dispatcher {
                 CallKind::Unary => term.requests.run(work).await,
             }
         })
-    }
-
-    fn methods(&self) -> impl Iterator<Item = &'static (&'static str, Shape)> {
-        let name = self.name;
-        SERVICES.iter().filter(move |(service, _)| *service == name).flat_map(|(_, methods)| *methods)
     }
 }
 
@@ -120,7 +118,7 @@ impl Service for Dispatcher {
     }
 
     fn shape(&self, method: &str) -> Option<Shape> {
-        self.methods().find(|(known, _)| *known == method).map(|(_, shape)| *shape)
+        self.methods.iter().find(|(known, _)| *known == method).map(|(_, shape)| *shape)
     }
 
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
@@ -159,6 +157,10 @@ impl Service for Dispatcher {
         }
         if let Some(service) = etcd::stream_service(&self.member, self.name, method) {
             return service.stream(method, cx, inbound, outbound);
+        }
+        if (self.name, method) == (PD_NAME, etcd::QUERY_REGION) {
+            return PdService::new(Rc::new(QueryHandler(Rc::clone(&self.member))))
+                .stream(method, cx, inbound, outbound);
         }
         let method = method.to_owned();
         self.serve(CallKind::Stream, move |service| service.stream(&method, cx, inbound, outbound))

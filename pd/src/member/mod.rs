@@ -10,6 +10,7 @@
 //!      └── raft_client, handlers    messages to and from the other members
 //!   conf_change, join  membership changes
 //!   etcd               etcd's API on every member
+//!   region_queries     QueryRegion on every member
 //!   bootstrap          the start of a new group
 //!   force              a new group from the survivor of an old one
 //! ```
@@ -27,6 +28,7 @@ mod metrics;
 mod raft_client;
 mod raft_loop;
 mod readiness;
+mod region_queries;
 mod requests;
 mod status;
 mod term;

@@ -23,6 +23,8 @@ pub enum Denial {
     ColumnFamily,
     #[error("the user's roles do not cover these keys of PD's etcd")]
     Etcd,
+    #[error("the user has no grant in the keyspace, or none that allows writes")]
+    Keyspace,
     #[error("PD has not allocated the request's timestamp; take timestamps from PD, not from a clock")]
     Timestamp,
     #[error("the transaction is still running, and the user has no readwrite grant for its keys")]
@@ -41,7 +43,12 @@ impl Denial {
             Denial::NoPolicy => 0,
             Denial::UnknownUser => 1,
             Denial::Role(_) => 2,
-            Denial::Read | Denial::Write | Denial::ColumnFamily | Denial::Etcd | Denial::RunningTransaction => 3,
+            Denial::Read
+            | Denial::Write
+            | Denial::ColumnFamily
+            | Denial::Etcd
+            | Denial::Keyspace
+            | Denial::RunningTransaction => 3,
             Denial::Timestamp => 4,
             Denial::NoRule | Denial::Malformed => 5,
         }

@@ -18,6 +18,7 @@ mod difference;
 mod log_limit;
 mod messages;
 mod policy;
+pub mod resource_groups;
 mod rights;
 mod rule;
 mod settings;

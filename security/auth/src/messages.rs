@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use proto::etcdserverpb::{self as etcd, request_op, watch_request};
-use proto::{kvrpcpb, meta_storagepb as meta, pdpb};
+use proto::{keyspacepb, kvrpcpb, meta_storagepb as meta, pdpb, resource_manager as groups};
 
 use crate::Access::{Read, ReadWrite};
+use crate::resource_groups::intended_range;
 use crate::rights::user_key;
-use crate::{Denial, Rights, Roles};
+use crate::spans::of_keyspace;
+use crate::{Access, Denial, Rights, Roles};
 
 /// The roles that may hold GC back.
 pub(crate) const HOLDERS: Roles = Roles::GC.or(Roles::CDC).or(Roles::BACKUP);
@@ -32,10 +34,27 @@ checks! {
             _ => Ok(()),
         }
     }
-    meta_get(rights, get: meta::GetRequest) { rights.check_etcd(Read, &get.key, &get.range_end) }
-    meta_watch(rights, watch: meta::WatchRequest) { rights.check_etcd(Read, &watch.key, &watch.range_end) }
+    meta_get(rights, get: meta::GetRequest) { check_meta_read(rights, get.key, get.range_end) }
+    meta_watch(rights, watch: meta::WatchRequest) { check_meta_read(rights, watch.key, watch.range_end) }
     meta_put(rights, put: meta::PutRequest) { rights.check_etcd(ReadWrite, &put.key, b"") }
     meta_delete(rights, delete: meta::DeleteRequest) { rights.check_etcd(ReadWrite, &delete.key, &delete.range_end) }
+    keyspace_by_id(rights, load: keyspacepb::LoadKeyspaceByIdRequest) {
+        let is_own = of_keyspace(load.id, b"").iter().any(|(start, end)| rights.read.overlaps(start, end));
+        Denial::Keyspace.unless(is_own || rights.has(Roles::MONITOR.or(HOLDERS)))
+    }
+    list_groups(rights, list: groups::ListResourceGroupsRequest) { check_groups(rights, Read, list.keyspace_id) }
+    get_group(rights, get: groups::GetResourceGroupRequest) { check_groups(rights, Read, get.keyspace_id) }
+    acquire_tokens(rights, batch: groups::TokenBucketsRequest) {
+        batch.requests.iter().try_for_each(|request| check_groups(rights, Read, request.keyspace_id))
+    }
+    put_group(rights, put: groups::PutResourceGroupRequest) {
+        rights.check_role(Roles::TIDB)?;
+        check_groups(rights, ReadWrite, put.group.and_then(|group| group.keyspace_id))
+    }
+    delete_group(rights, delete: groups::DeleteResourceGroupRequest) {
+        rights.check_role(Roles::TIDB)?;
+        check_groups(rights, ReadWrite, delete.keyspace_id)
+    }
     load_global_config(rights, load: pdpb::LoadGlobalConfigRequest) {
         // Clients with resource control read their settings this way.
         if load.config_path == "resource_group/controller" && load.names.is_empty() {
@@ -71,6 +90,15 @@ fn check_txn(rights: &Rights, txn: &etcd::TxnRequest) -> Result<(), Denial> {
         request_op::Request::RequestDeleteRange(range) => rights.check_etcd(ReadWrite, &range.key, &range.range_end),
         request_op::Request::RequestTxn(inner) => check_txn(rights, inner),
     })
+}
+
+fn check_meta_read(rights: &Rights, key: Bytes, end: Bytes) -> Result<(), Denial> {
+    let (key, end) = intended_range(key, end);
+    rights.check_etcd(Read, &key, &end)
+}
+
+fn check_groups(rights: &Rights, access: Access, keyspace: Option<groups::KeyspaceIdValue>) -> Result<(), Denial> {
+    rights.check_groups(access, keyspace.map(|id| id.value))
 }
 
 /// The service `gc_worker` advances the txn safe point. Others only hold it back.

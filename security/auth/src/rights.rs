@@ -1,5 +1,6 @@
 //! What one user may do, resolved from the settings and the policy.
 
+use crate::resource_groups::{KEYSPACES, groups_of};
 use crate::spans::{Span, Spans, of_key, of_keyspace, of_prefix};
 use crate::{Access, Denial, Grant, Policy, Roles, Settings};
 
@@ -41,7 +42,9 @@ impl Rights {
 
     fn new(roles: Roles, grants: &[&Grant]) -> Rights {
         let (mut read, mut write, mut related) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut etcd_read, mut etcd_write) = (vec![of_prefix("resource_group/")], Vec::new());
+        let span = |(start, end): (&str, &str)| -> Span { (start.into(), end.into()) };
+        let shared_groups = [("resource_group/", KEYSPACES.0), (KEYSPACES.1, "resource_group0")];
+        let (mut etcd_read, mut etcd_write) = (Vec::from(shared_groups.map(span)), Vec::new());
         let mut safe_points = vec![of_key(SAFE_POINT)];
         for grant in grants {
             let spans = if grant.access == Access::ReadWrite { &mut write } else { &mut read };
@@ -77,15 +80,17 @@ impl Rights {
         if roles.has_any(Roles::TIDB) {
             write.extend(["m", "t"].map(of_prefix));
             etcd_read.push(of_prefix("/pd/"));
-            // All but the keys of Basalt and of PD.
-            let others = [("", "/basalt/"), ("/basalt0", "/pd/"), ("/pd0", "")];
-            etcd_write.extend(others.map(|(start, end)| (start.into(), end.into())));
+            // All but the keys of Basalt and of PD, and the resource groups of other keyspaces.
+            etcd_write
+                .extend([("", "/basalt/"), ("/basalt0", "/pd/"), ("/pd0", KEYSPACES.0), (KEYSPACES.1, "")].map(span));
+            etcd_write.extend(groups_of(&write.iter().cloned().collect()));
         }
         if roles.has_any(Roles::ADMIN) {
             write.push(of_prefix(""));
             etcd_write.push(of_prefix(""));
         }
         read.extend(write.iter().cloned());
+        etcd_read.extend(groups_of(&read.iter().cloned().collect()));
         Rights {
             absence: None,
             roles,

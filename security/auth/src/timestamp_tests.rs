@@ -30,7 +30,8 @@ const UNCHECKED: &[&str] = &[
     // PD's handler decides.
     "ReportMinResolvedTsRequest.min_resolved_ts SetExternalTimestampRequest.timestamp
      UpdateGCSafePointRequest.safe_point UpdateGCSafePointV2Request.safe_point
-     UpdateServiceGCSafePointRequest.safe_point UpdateServiceSafePointV2Request.safe_point",
+     UpdateServiceGCSafePointRequest.safe_point UpdateServiceSafePointV2Request.safe_point
+     SetGCBarrierRequest.barrier_ts SetGlobalGCBarrierRequest.barrier_ts",
     // Ignored, echoed, or copied from a node's state.
     "KeyError KvPair.commit_ts SourceStmt CheckLeaderRequest.ts Region.flashback_start_ts",
     // Not served.

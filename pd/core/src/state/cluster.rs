@@ -329,17 +329,6 @@ impl State {
         self.commit(vec![Op::put(self.keys.config(), json)]);
     }
 
-    /// Returns whether the snapshot-recovering marker is set.
-    pub fn is_snapshot_recovering(&self) -> bool {
-        self.space.get(&self.keys.snapshot_recovering()).is_some()
-    }
-
-    /// Sets or clears the snapshot-recovering marker.
-    pub fn set_snapshot_recovering(&mut self, is_recovering: bool) {
-        let key = self.keys.snapshot_recovering();
-        self.commit(vec![if is_recovering { Op::put(key, "true") } else { Op::delete(key) }]);
-    }
-
     /// Returns whether `key` is reserved for PD. Clients cannot write such keys.
     pub fn is_reserved(&self, key: &[u8]) -> bool {
         let reserved = [
@@ -350,6 +339,7 @@ impl State {
             self.keys.cluster(),
             self.keys.config(),
             self.keys.keyspace_alloc_id(),
+            self.keys.maintenance(),
         ];
         reserved.iter().any(|reserved| reserved == key)
             || key.starts_with(&self.keys.stores())

@@ -266,12 +266,15 @@ impl State {
         ttl: i64,
         now: UnixTime,
     ) -> Result<Barrier, GcError> {
-        let barrier = new_barrier(id, ts, ttl, now)?;
+        self.put_barrier(scope, new_barrier(id, check_not_zero(ts)?, ttl, now)?, now)
+    }
+
+    fn put_barrier(&mut self, scope: GcScope, barrier: Barrier, now: UnixTime) -> Result<Barrier, GcError> {
         let txn = self.txn_safe_point(scope);
-        if ts < txn {
-            return Err(GcError::BarrierBehind { txn, given: ts });
+        if barrier.ts < txn {
+            return Err(GcError::BarrierBehind { txn, given: barrier.ts });
         }
-        let (prefix, key) = (self.keys.gc_barriers(scope.0), self.keys.gc_barrier(scope.0, id));
+        let (prefix, key) = (self.keys.gc_barriers(scope.0), self.keys.gc_barrier(scope.0, &barrier.id));
         self.store_barrier(&prefix, key, &barrier, scope.0, now)?;
         Ok(barrier)
     }
@@ -287,12 +290,15 @@ impl State {
     /// # Errors
     /// As for [`State::set_gc_barrier`], checked against the largest txn safe point of all scopes.
     pub fn set_global_gc_barrier(&mut self, id: &str, ts: u64, ttl: i64, now: UnixTime) -> Result<Barrier, GcError> {
-        let barrier = new_barrier(id, ts, ttl, now)?;
+        self.put_global_barrier(new_barrier(id, check_not_zero(ts)?, ttl, now)?, now)
+    }
+
+    fn put_global_barrier(&mut self, barrier: Barrier, now: UnixTime) -> Result<Barrier, GcError> {
         let txn = self.gc_scopes().map(|scope| self.txn_safe_point(scope)).max().unwrap_or(0);
-        if ts < txn {
-            return Err(GcError::BarrierBehind { txn, given: ts });
+        if barrier.ts < txn {
+            return Err(GcError::BarrierBehind { txn, given: barrier.ts });
         }
-        let (prefix, key) = (self.keys.global_gc_barriers(), self.keys.global_gc_barrier(id));
+        let (prefix, key) = (self.keys.global_gc_barriers(), self.keys.global_gc_barrier(&barrier.id));
         self.store_barrier(&prefix, key, &barrier, None, now)?;
         Ok(barrier)
     }
@@ -304,6 +310,9 @@ impl State {
     }
 
     /// Handles the legacy `UpdateServiceGCSafePoint` by setting or deleting a barrier.
+    ///
+    /// Clients read the minimum with the safe point 0 and a short TTL. That sets a barrier only while the txn safe point
+    /// is 0, when the response tells the client that it has one.
     pub fn update_service_safe_point(
         &mut self,
         scope: GcScope,
@@ -316,9 +325,9 @@ impl State {
             return self.update_gc_worker(scope, ttl, safe_point, now);
         }
         let outcome = match (id == NATIVE_BR && scope == GcScope::CLUSTER, ttl > 0) {
-            (true, true) => self.set_global_gc_barrier(id, safe_point, ttl, now).map(drop),
+            (true, true) => self.put_global_barrier(new_barrier(id, safe_point, ttl, now)?, now).map(drop),
             (true, false) => self.delete_global_gc_barrier(id, now).map(drop),
-            (false, true) => self.set_gc_barrier(scope, id, safe_point, ttl, now).map(drop),
+            (false, true) => self.put_barrier(scope, new_barrier(id, safe_point, ttl, now)?, now).map(drop),
             (false, false) => self.delete_gc_barrier(scope, id, now).map(drop),
         };
         match outcome {
@@ -449,10 +458,11 @@ fn new_barrier(id: &str, ts: u64, ttl: i64, now: UnixTime) -> Result<Barrier, Gc
     if ttl <= 0 {
         return Err(GcError::Argument(format!("ttl of a GC barrier must be positive, given: {ttl}")));
     }
-    if ts == 0 {
-        return Err(GcError::Argument("timestamp of a GC barrier must not be 0".into()));
-    }
     Ok(Barrier { id: id.to_owned(), ts, expires_at: seconds(now).saturating_add(ttl) })
+}
+
+fn check_not_zero(ts: u64) -> Result<u64, GcError> {
+    if ts == 0 { Err(GcError::Argument("timestamp of a GC barrier must not be 0".into())) } else { Ok(ts) }
 }
 
 fn check_barrier_id(id: &str) -> Result<(), GcError> {

@@ -1,5 +1,6 @@
 //! The layout of PD's keys in etcd.
 
+use super::Marker;
 use base::ClusterId;
 use proto::Watermarks;
 
@@ -108,8 +109,16 @@ impl Keys {
     }
 
     /// `resource_manager.Consumption` of one resource group.
-    pub fn consumption(&self, group: &str) -> Vec<u8> {
-        self.key(&format!("basalt/consumption/{group}"))
+    pub fn consumption(&self, keyspace: Option<u32>, group: &str) -> Vec<u8> {
+        match keyspace {
+            None => self.key(&format!("basalt/consumption/{group}")),
+            Some(id) => self.key(&format!("basalt/keyspace_consumption/{id}/{group}")),
+        }
+    }
+
+    /// The task that holds the maintenance lock, JSON.
+    pub(super) fn maintenance(&self) -> Vec<u8> {
+        self.key("basalt/maintenance")
     }
 
     /// One region label rule, as JSON. An empty id gives the prefix of all.
@@ -132,6 +141,21 @@ impl Keys {
         self.key(&format!("rule_group/{id}"))
     }
 
+    /// One job of the balance-range scheduler, as JSON.
+    pub fn range_job(&self, id: u64) -> Vec<u8> {
+        self.key(&format!("basalt/range_job/{id:020}"))
+    }
+
+    /// Prefix of the range job keys.
+    pub fn range_jobs(&self) -> Vec<u8> {
+        self.key("basalt/range_job/")
+    }
+
+    /// One affinity group, as JSON. An empty id gives the prefix of all.
+    pub fn affinity_group(&self, id: &str) -> Vec<u8> {
+        self.key(&format!("basalt/affinity_group/{id}"))
+    }
+
     /// The minimum resolved timestamp of all stores.
     pub fn min_resolved_ts(&self) -> Vec<u8> {
         self.key("raft/min_resolved_ts")
@@ -142,9 +166,9 @@ impl Keys {
         self.key("raft/external_timestamp")
     }
 
-    /// The snapshot-recovering marker.
-    pub fn snapshot_recovering(&self) -> Vec<u8> {
-        self.key("cluster/markers/snapshot-recovering")
+    /// Present while the marker is set.
+    pub(super) fn marker(&self, marker: Marker) -> Vec<u8> {
+        self.key(&format!("cluster/markers/{}", marker.name()))
     }
 
     /// Prefix of the keys of unsafe recovery.

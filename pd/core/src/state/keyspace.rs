@@ -35,6 +35,8 @@ pub enum KeyspaceError {
     Transition { from: &'static str, to: &'static str },
     #[error("the keyspace's configuration is too large")]
     Config,
+    #[error("[PD:keyspace:ErrKeyspaceConfigPreconditionFailed]keyspace config precondition failed, {0}")]
+    Precondition(String),
 }
 
 impl State {
@@ -145,13 +147,23 @@ impl State {
         Ok(meta)
     }
 
-    /// Changes entries of a keyspace's configuration; `None` removes one.
+    /// Changes entries of a keyspace's configuration; `None` removes one. Nothing changes unless each entry of
+    /// `preconditions` has its value, or is absent for `None`.
     pub fn set_keyspace_config(
         &mut self,
         name: &str,
         changes: BTreeMap<String, Option<String>>,
+        preconditions: &BTreeMap<String, Option<String>>,
     ) -> Result<KeyspaceMeta, KeyspaceError> {
         let mut meta = self.keyspace_by_name(name).ok_or(KeyspaceError::NotFound)?;
+        for (key, expected) in preconditions {
+            let actual = meta.config.get(key);
+            if actual != expected.as_ref() {
+                let [actual, expected] =
+                    [actual, expected.as_ref()].map(|value| value.map_or("absent".into(), |text| format!("{text:?}")));
+                return Err(KeyspaceError::Precondition(format!("{key} is {actual}, and must be {expected}")));
+            }
+        }
         for (key, value) in changes {
             match value {
                 Some(value) if key.len() + value.len() > 4096 => return Err(KeyspaceError::Config),

@@ -12,6 +12,8 @@ mod gc;
 mod ids;
 mod keys;
 mod keyspace;
+mod maintenance;
+mod markers;
 mod members;
 mod recovery;
 mod regions;
@@ -26,9 +28,11 @@ pub use gc::{
 };
 pub use keys::{CLUSTER_ID, Keys};
 pub use keyspace::{DEFAULT_KEYSPACE_NAME, KeyspaceError, check_keyspace_name};
+pub use maintenance::{MaintenanceError, MaintenanceTask};
+pub use markers::Marker;
 pub use recovery::{RECOVERY_BARRIER, RecoveryError};
 pub use regions::Image;
-pub use resource_group::{CONTROLLER_KEY, ResourceGroupError, token_bucket};
+pub use resource_group::{CONTROLLER_KEY, GroupId, ResourceGroupError, keyspace_of, token_bucket};
 pub use store_starts::{STORE_START, StoreStart};
 pub use version::Version;
 

@@ -1,4 +1,4 @@
-//! Executes etcd's KV and Lease requests on the leader, whichever member receives them.
+//! Executes etcd's KV and Lease requests and region queries on the leader, whichever member receives them.
 //!
 //! A request waits through an election. It is sent again only if it is known to have had no effect, or is idempotent.
 
@@ -16,8 +16,10 @@ use std::time::Duration;
 
 /// The method that renews leases. Each renewal is forwarded as a call with one request and one response.
 pub(super) const KEEP_ALIVE: &str = "LeaseKeepAlive";
+/// The method of `pdpb.PD` whose requests are forwarded like renewals.
+pub(in crate::member) const QUERY_REGION: &str = "QueryRegion";
 /// The methods that may be executed twice.
-const IDEMPOTENT: [&str; 4] = ["Range", "LeaseTimeToLive", "LeaseLeases", KEEP_ALIVE];
+const IDEMPOTENT: [&str; 5] = ["Range", "LeaseTimeToLive", "LeaseLeases", KEEP_ALIVE, QUERY_REGION];
 /// Metadata that marks a request from another member, which must not be forwarded again.
 const FORWARDED: &str = "basalt-forwarded";
 /// The response to a forwarded request that was not started, and is therefore safe to send again. The sender matches on

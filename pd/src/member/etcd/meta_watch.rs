@@ -29,11 +29,12 @@ impl MetaWatchHandler {
         if let Some(header) = request.header.as_ref().filter(|header| header.cluster_id != 0) {
             check_cluster_id(cluster_id, header.cluster_id)?;
         }
+        let (key, end) = auth::resource_groups::intended_range(request.key, request.range_end);
         let start = request.start_revision;
         let mut seen = if start == 0 { current.revision } else { start.saturating_sub(1) };
         loop {
             self.0.until_applied_after(seen).await;
-            let batch = self.0.node.borrow().state().space().next_events(&request.key, &request.range_end, seen);
+            let batch = self.0.node.borrow().state().space().next_events(&key, &end, seen);
             let Some(batch) = batch else {
                 responses.send(&self.compacted(cluster_id)).await?;
                 return Err(Status::out_of_range("etcdserver: mvcc: required revision has been compacted"));

@@ -13,7 +13,7 @@ mod meta_watch;
 mod watch;
 mod watchers;
 
-pub(super) use forward::{execute, is_forwarded_service};
+pub(super) use forward::{QUERY_REGION, execute, is_forwarded_service};
 
 use super::Member;
 use crate::signal::Signal;
@@ -109,7 +109,7 @@ impl Member {
     }
 
     /// Runs a stream's handler for as long as this member is available.
-    async fn while_available(
+    pub(super) async fn while_available(
         &self,
         cx: &CallContext,
         handler: impl Future<Output = Result<(), Status>>,

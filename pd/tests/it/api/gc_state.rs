@@ -177,3 +177,33 @@ fn global_barrier_blocks_every_keyspace() {
         assert!(deleted.barrier.is_some());
     });
 }
+
+#[test]
+fn a_request_selects_the_barriers_of_its_response() {
+    use proto::pdpb::*;
+    with_pd(|pd| async move {
+        pd.bootstrap().await;
+        let (header, barrier_ts, ttl_seconds) = (pd.header(), 5, 100);
+        let own =
+            SetGcBarrierRequest { header, keyspace_scope: None, barrier_id: "own".into(), barrier_ts, ttl_seconds };
+        pd.pd.set_gc_barrier(cx(), &own).await.expect("response");
+        let global = SetGlobalGcBarrierRequest { header, barrier_id: "global".into(), barrier_ts, ttl_seconds };
+        pd.pd.set_global_gc_barrier(cx(), &global).await.expect("response");
+        for (has_own, has_global) in [(true, false), (false, true)] {
+            let (exclude_gc_barriers, counts) = (!has_own, (usize::from(has_own), usize::from(has_global)));
+            let request = GetGcStateRequest {
+                header,
+                keyspace_scope: None,
+                exclude_gc_barriers,
+                include_global_gc_barriers: has_global,
+            };
+            let one = pd.pd.get_gc_state(cx(), &request).await.expect("response");
+            let global = one.global_gc_barriers.unwrap_or_default().barriers;
+            assert_eq!((one.gc_state.expect("a state").gc_barriers.len(), global.len()), counts);
+            let request =
+                GetAllKeyspacesGcStatesRequest { header, exclude_gc_barriers, exclude_global_gc_barriers: !has_global };
+            let all = pd.pd.get_all_keyspaces_gc_states(cx(), &request).await.expect("response");
+            assert_eq!((all.gc_states[0].gc_barriers.len(), all.global_gc_barriers.len()), counts);
+        }
+    });
+}

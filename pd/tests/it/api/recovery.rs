@@ -42,7 +42,7 @@ async fn send(pd: &Pd, request: TxnRequest) -> Result<bool, Code> {
 }
 
 async fn alloc_id(pd: &Pd) -> u64 {
-    pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header() }).await.expect("an id").id
+    pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id").id
 }
 
 #[test]

@@ -8,33 +8,34 @@ use proto::resource_manager::*;
 use proto::rpc::Status;
 use std::time::Duration;
 
-fn client(pd: &Pd) -> ResourceManagerClient<Channel> {
+pub(super) fn client(pd: &Pd) -> ResourceManagerClient<Channel> {
     ResourceManagerClient::new(pd.channel.clone())
 }
 
-fn group(name: &str, fill_rate: u64) -> ResourceGroup {
+pub(super) fn group(name: &str, fill_rate: u64) -> ResourceGroup {
     let settings = TokenLimitSettings { fill_rate, burst_limit: fill_rate as i64, max_tokens: 0.0 };
     let bucket = TokenBucket { settings: Some(settings), tokens: 0.0 };
     let r_u_settings = Some(GroupRequestUnitSettings { r_u: Some(bucket) });
     ResourceGroup { name: name.into(), mode: GroupMode::RuMode.into(), r_u_settings, ..Default::default() }
 }
 
-fn put(group: ResourceGroup) -> PutResourceGroupRequest {
+pub(super) fn put(group: ResourceGroup) -> PutResourceGroupRequest {
     PutResourceGroupRequest { group: Some(group) }
 }
 
-fn limit(group: &ResourceGroup) -> (u64, i64) {
+pub(super) fn limit(group: &ResourceGroup) -> (u64, i64) {
     let settings = group.r_u_settings.and_then(|settings| settings.r_u?.settings).expect("a limit");
     (settings.fill_rate, settings.burst_limit)
 }
 
 async fn get(pd: &Pd, name: &str) -> Result<ResourceGroup, Status> {
-    let request = GetResourceGroupRequest { resource_group_name: name.into(), with_ru_stats: true };
+    let request = GetResourceGroupRequest { resource_group_name: name.into(), with_ru_stats: true, keyspace_id: None };
     Ok(client(pd).get_resource_group(cx(), &request).await?.group.expect("a group"))
 }
 
 async fn delete(pd: &Pd, name: &str) -> Result<DeleteResourceGroupResponse, Status> {
-    client(pd).delete_resource_group(cx(), &DeleteResourceGroupRequest { resource_group_name: name.into() }).await
+    let request = DeleteResourceGroupRequest { resource_group_name: name.into(), keyspace_id: None };
+    client(pd).delete_resource_group(cx(), &request).await
 }
 
 #[test]
@@ -92,6 +93,7 @@ async fn acquire(pd: &Pd, groups: &[(&str, bool)]) -> Vec<(String, f64, i64)> {
         consumption_since_last_request: Some(Consumption { r_r_u: 7.0, ..Default::default() }),
         is_background: *is_background,
         is_tiflash: false,
+        keyspace_id: None,
     };
     let (sender, mut receiver) = client(pd).acquire_token_buckets(cx()).await.expect("the stream opens");
     let requests = groups.iter().map(request).collect();

@@ -298,7 +298,7 @@ fn restored_cluster_can_raise_its_ids_and_timestamps() {
         for (id, status) in [("5000", 200), ("50", 200), ("x", 400), ("18446744073709551615", 400)] {
             assert_eq!(post("base-alloc-id", json!({ "id": id })).await, status, "{id}");
         }
-        let request = AllocIdRequest { header: pd.header() };
+        let request = AllocIdRequest { header: pd.header(), count: 0 };
         assert!(pd.pd.alloc_id(cx(), &request).await.expect("response").id > 5000);
         assert_eq!(pd.http("DELETE", &format!("/pd/api/v1/admin/{mark}"), "").await.0, 200);
         assert_eq!(pd.get_json(&format!("/pd/api/v1/admin/{mark}")).await["marked"], false);

@@ -116,13 +116,14 @@ fn ids_are_never_reused_across_restarts() {
         let pd = start(&path).await;
         let mut last = 0;
         for _ in 0..1_500 {
-            let response = pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header() }).await.expect("an id");
+            let response =
+                pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id");
             assert_eq!(response.id, last + 1);
             last = response.id;
         }
         pd.server.stop().await.expect("stops");
         let pd = start(&path).await;
-        let response = pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header() }).await.expect("an id");
+        let response = pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id");
         assert_eq!(response.id, 2_001, "the rest of the window is skipped");
     });
 }
@@ -482,7 +483,7 @@ fn restart_keeps_the_cluster_id_and_the_regions() {
         pd.split_in_three().await;
         let cluster = pd.server.cluster_id();
         // Region metadata is persisted in the background. Allocating an id waits for all earlier writes.
-        pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header() }).await.expect("an id");
+        pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id");
         // Drop the member without a clean shutdown.
         drop(pd);
         let pd = start(&path).await;

@@ -7,7 +7,7 @@ use proto::pdpb::*;
 use proto::rpc::Code;
 
 async fn id(pd: &Pd) -> u64 {
-    pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header() }).await.expect("an id").id
+    pd.pd.alloc_id(cx(), &AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id").id
 }
 
 async fn get(pd: &Pd, store_id: u64) -> GetStoreResponse {

@@ -3,6 +3,7 @@
 mod bootstrap;
 mod changes;
 mod group;
+mod region_queries;
 
 use crate::common::{self, cx, on_core};
 use group::{Group, TIMEOUT};
@@ -36,7 +37,7 @@ fn every_member_names_the_leader_and_only_the_leader_serves() {
             assert_eq!(listed, response.members.iter().map(|member| member.member_id).collect::<Vec<_>>());
         }
         let follower = (leader + 1) % 3;
-        let request = pdpb::AllocIdRequest { header: group.header(leader) };
+        let request = pdpb::AllocIdRequest { header: group.header(leader), count: 0 };
         let refused = group.pd(follower).alloc_id(cx(), &request).await.expect_err("not the leader");
         assert_eq!(refused.code, Code::Unavailable);
         assert!(refused.message.contains("not leader"), "{refused}");
@@ -190,7 +191,7 @@ fn v1_data_directory_is_upgraded() {
             assert_eq!(values, ["value 0", "value 1", "value 2", "value 3", "value 4"]);
             let region = pdpb::GetRegionByIdRequest { header: pd.header(), region_id: 2, need_buckets: false };
             assert!(pd.pd.get_region_by_id(cx(), &region).await.expect("response").region.is_some());
-            let id = pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header() }).await.expect("an id").id;
+            let id = pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id").id;
             assert_eq!(id, 1_001 + 1_000 * start);
             let (requests, mut responses) = pd.pd.tso(cx()).await.expect("the stream opens");
             requests

@@ -89,7 +89,7 @@ impl Pd {
     /// Allocates an id.
     pub(crate) async fn alloc_id(&self) -> Result<u64, Status> {
         let call = async |pd: Stub, header| {
-            pd.alloc_id(call_context(DISCOVERY_TIMEOUT), &pdpb::AllocIdRequest { header }).await
+            pd.alloc_id(call_context(DISCOVERY_TIMEOUT), &pdpb::AllocIdRequest { header, count: 0 }).await
         };
         Ok(self.call(call).await?.id)
     }
