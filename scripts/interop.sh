@@ -31,7 +31,7 @@ build_clients() (
   mkdir -p "$BASALT_CLIENT_GO/newest"
   nice go build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" ./...
   nice go build -p 2 -buildvcs=false -tags newest -modfile newest.mod -o "$BASALT_CLIENT_GO/newest/" ./...
-  ! use_go_for sharedlocks || nice go -C sharedlocks build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" .
+  ! use_go_for current || nice go -C current build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" .
 )
 
 test_fault_checkers() {
@@ -56,8 +56,8 @@ step "build the Go clients" build_clients
 step "checkers of make faults" test_fault_checkers
 build_basalt
 left_out=()
-if ! use_go_for tests/interop/client-go/sharedlocks; then
-  echo "SKIPPED: shared locks with client-go, since Go is too old"
-  left_out=(-- --skip shared_locks_work)
+if ! use_go_for tests/interop/client-go/current; then
+  echo "SKIPPED: the current client-go, since Go is too old"
+  left_out=(-- --skip current_client)
 fi
 step "interop tests" wire_tests interop_pd:: interop_client_go:: authorization::client_go:: --run-ignored only "${left_out[@]}"

@@ -91,7 +91,7 @@ done
 scripts/deps.sh check
 [[ $selected != *" console "* || -n ${CHROMIUM:-} ]] || scripts/deps.sh console ||
   echo "basalt: the tests of the console will be skipped" >&2
-use_go_for tests/interop/client-go/sharedlocks ||
+use_go_for tests/interop/client-go/current ||
   echo "basalt: Go is missing or old, so some tests of stock clients will be skipped" >&2
 
 rm -rf "$logs"

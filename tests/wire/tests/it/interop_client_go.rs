@@ -9,6 +9,7 @@ use crate::common::FAST_HEARTBEATS;
 use basalt_wire::certificates::Authority;
 use basalt_wire::cluster::{Cluster, ClusterOptions};
 use basalt_wire::json_shape::differences;
+use basalt_wire::pd_cluster::PdCluster;
 use basalt_wire::process::{binary, wait_for};
 use basalt_wire::stock_pd::StockPd;
 use base::Prng;
@@ -21,8 +22,11 @@ const RAW: Program = ("rawkv", &["3"]);
 const TRANSACTIONS: Program = ("txnkv", &[]);
 /// The same with a newer client, which uses PD RPCs that the pinned stock PD lacks.
 const NEWEST_TRANSACTIONS: Program = ("newest/txnkv", &[]);
-/// Shared locks, with a client version that supports them.
-const SHARED_LOCKS: Program = ("sharedlocks", &[]);
+/// Resource groups in keyspaces, which only the PD client of this version has.
+const RESOURCE_GROUPS: Program = ("newest/groups", &[]);
+/// The newest available client-go and PD client.
+const SHARED_LOCKS: Program = ("current", &["shared-locks"]);
+const KEYSPACES: Program = ("current", &["keyspaces"]);
 /// PD's HTTP client.
 const HTTP: Program = ("pdhttp", &[]);
 const NEWEST_HTTP: Program = ("newest/pdhttp", &[]);
@@ -231,8 +235,29 @@ fn newest_client_transactions_work_with_basalt_pd() {
 
 #[test]
 #[ignore = "needs Go: make interop"]
-fn shared_locks_work() {
+fn current_client_takes_shared_locks() {
     run_undisturbed(SHARED_LOCKS, &Cluster::replicated(3, 1, &config_for(SHARED_LOCKS)));
+}
+
+/// Starts one node with API V2.
+fn with_keyspaces(external_pd: Option<String>) -> Cluster {
+    let config = format!("[storage]\napi-version = 2\n[raftstore]\n{FAST_HEARTBEATS}");
+    Cluster::start(ClusterOptions { nodes: 1, external_pd, config, ..ClusterOptions::default() })
+}
+
+#[test]
+#[ignore = "needs Go: make interop"]
+fn current_client_works_in_keyspaces_and_with_pd_followers() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut members = PdCluster::new(dir.path(), 3);
+    members.start_initial_members();
+    run_undisturbed(KEYSPACES, &with_keyspaces(Some(members.addresses[members.leader()].clone())));
+}
+
+#[test]
+#[ignore = "needs Go: make interop"]
+fn controllers_follow_the_resource_groups_of_their_keyspaces() {
+    run_undisturbed(RESOURCE_GROUPS, &with_keyspaces(None));
 }
 
 #[test]

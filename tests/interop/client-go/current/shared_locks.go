@@ -1,14 +1,8 @@
-// Command sharedlocks uses the shared locks of client-go, and ends with "ok", or with the first wrong result and exit code 1.
-// It is a module of its own because it needs a later client than the other programs.
-//
-//	sharedlocks PD_ADDRESS
 package main
 
 import (
 	"context"
 	"errors"
-	"fmt"
-	"os"
 	"time"
 
 	tikverr "github.com/tikv/client-go/v2/error"
@@ -29,31 +23,14 @@ type cluster struct {
 	ctx context.Context
 }
 
-func must(err error, what string) {
-	if err != nil {
-		fmt.Fprintf(os.Stderr, "%s: %v\n", what, err)
-		os.Exit(1)
-	}
-}
-
-func expect(holds bool, what string, got any) {
-	if !holds {
-		must(fmt.Errorf("got %v", got), what)
-	}
-}
-
-func main() {
-	expect(len(os.Args) == 2, "usage: sharedlocks PD_ADDRESS", os.Args[1:])
-	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
-	defer cancel()
-	client, err := txnkv.NewClient(os.Args[1:])
+func sharedLocks(ctx context.Context, address string) {
+	client, err := txnkv.NewClient([]string{address})
 	must(err, "connect")
 	c := cluster{client, ctx}
 	c.conflicts()
 	c.deadlock()
 	c.garbage()
 	must(c.Close(), "close")
-	fmt.Println("ok")
 }
 
 func (c cluster) now() uint64 {
