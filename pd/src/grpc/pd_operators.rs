@@ -4,7 +4,9 @@ use crate::leader::LeaderState;
 use crate::leader::scheduling::keyspace_bounds::split_all_keyspaces;
 use crate::leader::scheduling::scatter::{ScatterResult, scatter_regions};
 use crate::leader::scheduling::split::split_at;
+use auth::Roles;
 use base::keys::check_bounds;
+use pd_core::schedule::scatter::ScatterOptions;
 use proto::pdpb::*;
 use proto::rpc::Status;
 
@@ -23,15 +25,19 @@ pub(super) async fn scatter_region(
         }
         ids.push(single);
     }
-    if let Some(caller) = net::Caller::restricted(cx) {
+    let caller = net::Caller::restricted(cx);
+    if let Some(caller) = &caller {
         let tree = leader_state.regions.tree();
         let mut regions = ids.iter().filter_map(|id| tree.by_id(*id));
         caller.check(&"pdpb.PD/ScatterRegion", |rights| {
             regions.try_for_each(|region| rights.check_scatter(&region.meta.start_key, &region.meta.end_key))
         })?;
     }
+    // The store limits protect the other tenants.
+    let is_admin = caller.is_none_or(|caller| caller.rights().check_role(Roles::ADMIN).is_ok());
+    let options = ScatterOptions { group: &request.group, skips_store_limit: request.skip_store_limit && is_admin };
     let ScatterResult { percentage, failed } =
-        scatter_regions(leader_state, &ids, &request.group, request.retry_limit).await?;
+        scatter_regions(leader_state, &ids, options, request.retry_limit).await?;
     let (header, finished_percentage) = (leader_state.header(), percentage);
     Ok(ScatterRegionResponse { header, finished_percentage, failed_regions_id: failed })
 }
@@ -81,7 +87,8 @@ pub(super) async fn split_and_scatter_regions(
     check_bounds(&request.split_keys).map_err(Status::invalid_argument)?;
     let (split_finished_percentage, regions_id) =
         split_at(leader_state, &request.split_keys, request.retry_limit).await;
-    let scattered = scatter_regions(leader_state, &regions_id, &request.group, request.retry_limit).await?;
+    let options = ScatterOptions::of(&request.group);
+    let scattered = scatter_regions(leader_state, &regions_id, options, request.retry_limit).await?;
     Ok(SplitAndScatterRegionsResponse {
         header: leader_state.header(),
         split_finished_percentage,

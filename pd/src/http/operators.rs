@@ -8,6 +8,7 @@ use crate::leader::scheduling::operators::{AddOperatorError, add_core_operator, 
 use crate::leader::scheduling::scatter::{scatter_one, scatter_regions};
 use bytes::Bytes;
 use net::HttpRequest;
+use pd_core::schedule::scatter::ScatterOptions;
 use pd_core::schedule::{CoreMove, Kind, Request, RequestError};
 use proto::pdpb::CheckPolicy;
 use serde::Deserialize;
@@ -49,7 +50,7 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
     match body.name.as_str() {
         "scatter-region" => {
             crate::leader::scheduling::refresh_stores(leader_state);
-            let outcome = scatter_one(leader_state, body.region_id, &body.group).await;
+            let outcome = scatter_one(leader_state, body.region_id, ScatterOptions::of(&body.group)).await;
             outcome.map_err(|refused| failure(AddOperatorError::Refused(refused)))?;
         }
         "scatter-regions" => {
@@ -139,7 +140,7 @@ pub(super) async fn scatter(
         let tree = leader_state.regions.tree().clone();
         crate::slices::visit_all(tree.scan(start, end), |region| regions.push(region.meta.id)).await;
     }
-    let scattered = scatter_regions(leader_state, &regions, group, retry_limit).await?;
+    let scattered = scatter_regions(leader_state, &regions, ScatterOptions::of(group), retry_limit).await?;
     ok(json!({ "processed-percentage": scattered.percentage }))
 }
 

@@ -7,6 +7,7 @@
 //! ```
 
 use super::influence::Influence;
+use super::key_ranges::KeyRanges;
 use super::load::Loads;
 use super::operator::{Kind, MergeState, Operator, Plan, Record};
 use super::step::{Progress, Step};
@@ -80,6 +81,8 @@ pub struct Controller {
     pub loads: Loads,
     /// The key ranges whose replicas differ.
     pub verdicts: Verdicts,
+    /// The key ranges of the running range job.
+    pub distributed: KeyRanges,
     records: VecDeque<Record>,
     /// Until when each region is not scheduled because its operator has failed.
     cooldowns: BTreeMap<u64, Instant>,
@@ -148,7 +151,8 @@ impl Controller {
             return Err(AdmitError::Impossible(reason));
         }
         self.finish(plan.region, OperatorStatus::Replace, "replaced by another operator", cluster.now);
-        for (store, limit_type) in plan.steps.iter().filter_map(|step| charged_limit(cluster, step)) {
+        let charged = plan.steps.iter().filter(|_| plan.is_charged);
+        for (store, limit_type) in charged.filter_map(|step| charged_limit(cluster, step)) {
             let rates = cluster.config.rates(store);
             self.limits.take(cluster.now, store, limit_type, rates, cost(region.size_mib()));
         }

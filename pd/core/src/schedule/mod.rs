@@ -11,11 +11,13 @@
 //!   runs at most one operator per region, subject to [`store_limit`].
 //! - [`rules`] say where peers belong. [`fit`] assigns a region's peers to its rules, and every planner obeys it.
 //! - [`load`] follows the stores' core heartbeats, from which the hot-region and balance-core schedulers plan.
+//! - [`range`] evens out single tables on request. [`affinity`] only records which ranges belong together.
 //! - No step leaves a region without a healthy quorum, and a region has one conf change at a time.
 //! - With fewer live stores than `max-replicas`, the default rule adds no peer, so a one-node cluster is stable.
 //! - A tick checks a bounded number of regions, and the next tick continues after them.
 
 pub mod admin_operator;
+pub mod affinity;
 pub mod balance;
 pub mod config;
 pub mod controller;
@@ -28,6 +30,7 @@ pub mod fixed_config;
 mod hot_move;
 mod hot_region;
 pub mod influence;
+pub mod key_ranges;
 mod label_rule;
 mod labels;
 pub mod load;
@@ -37,6 +40,7 @@ pub mod operator;
 mod patrol;
 pub mod placement;
 mod placement_state;
+pub mod range;
 pub mod replica;
 pub mod rules;
 pub mod scatter;
@@ -44,6 +48,7 @@ pub mod slot;
 mod spread;
 pub mod step;
 pub mod store_limit;
+pub mod stored;
 #[cfg(test)]
 mod testing;
 mod verdicts;
@@ -68,7 +73,7 @@ use merge::Splits;
 use patrol::Patrol;
 use placement::PlanContext;
 use rules::PlacementRules;
-use scatter::Groups;
+use scatter::{Groups, ScatterOptions};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -93,6 +98,8 @@ pub const BALANCE_REGION: &str = "balance-region-scheduler";
 pub const HOT_REGION: &str = "balance-hot-region-scheduler";
 /// The name of the scheduler that balances the cores of each store.
 pub const BALANCE_CORE: &str = "balance-core-scheduler";
+/// The name of the scheduler that runs range jobs.
+pub const BALANCE_RANGE: &str = "balance-range-scheduler";
 /// The name of the evict-leader scheduler. Each instance appends `-{store_id}`.
 pub const EVICT_LEADER: &str = "evict-leader-scheduler";
 
@@ -139,8 +146,9 @@ macro_rules! cluster {
     };
 }
 
-// Declared after the macro, which it uses.
+// Declared after the macro, which they use.
 mod load_scheduling;
+mod range_scheduling;
 
 /// Runs the checkers and schedulers, and owns the operator controller.
 #[derive(Debug)]
@@ -158,6 +166,7 @@ pub struct Scheduler {
     load_planned: Instant,
     /// The stores whose cores this tick has yet to balance, the next one last.
     stores_to_balance: Vec<u64>,
+    range_run: Option<range::Run>,
     paused: BTreeMap<String, Range<Instant>>,
     started: Instant,
     patrol: Patrol,
@@ -191,6 +200,7 @@ impl Scheduler {
             cores: Default::default(),
             load_planned: now,
             stores_to_balance: Vec::new(),
+            range_run: None,
             paused: BTreeMap::new(),
             started: now,
             patrol: Patrol::default(),
@@ -290,6 +300,9 @@ impl Scheduler {
     pub fn tick(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> TickOutput {
         let (mut commands, ids) = self.start_tick(now, region_tree);
         commands.extend(ids.into_iter().filter_map(|id| self.patrol(now, region_tree, id)));
+        while self.has_range_work() {
+            commands.extend(self.balance_range(now, region_tree, prng));
+        }
         let output = self.finish_tick(now, region_tree, prng, commands);
         while self.balance_next_store(now, region_tree) {}
         output
@@ -301,6 +314,8 @@ impl Scheduler {
         let commands = self.controller.tick(&cluster);
         self.splits.evict_expired(self.config.split_merge_interval, now);
         self.paused.retain(|_, period| period.end > now);
+        let is_paused = self.is_paused(BALANCE_RANGE, now);
+        self.range_run.iter_mut().for_each(|run| run.start_tick(&cluster, is_paused));
         // Urgent regions keep their turn while no repair can start.
         let can_repair = self.controller.is_below_limit(&cluster, Kind::Replica) && self.controller.ids_wanted() == 0;
         let mut ids = if can_repair { self.patrol.next_urgent(region_tree) } else { Vec::new() };
@@ -314,7 +329,7 @@ impl Scheduler {
         self.check(now, region_tree, id, Trigger::Patrol)
     }
 
-    /// Runs all schedulers but balance-core. It adds to the unsent `commands` of the earlier parts of the tick.
+    /// Runs all schedulers but balance-range and balance-core. It adds to the unsent `commands` of the tick.
     pub fn finish_tick(
         &mut self,
         now: Instant,
@@ -326,6 +341,7 @@ impl Scheduler {
         commands.extend(self.schedule_load(now, region_tree, prng));
         let busy = !commands.is_empty()
             || self.patrol.is_busy()
+            || self.range_run.is_some()
             || self.controller.ids_wanted() > 0
             || self.controller.operators().next().is_some();
         let interval = self.config.patrol_region_interval.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX);
@@ -448,27 +464,28 @@ impl Scheduler {
         now: Instant,
         region_tree: &RegionTree,
         id: u64,
-        group: &str,
+        options: ScatterOptions<'_>,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
         let cluster = cluster!(self, now, region_tree);
         let region = cluster.region(id).ok_or(AdmitError::NoRegion(id))?;
         if self.controller.is_running(id) {
             return Err(AdmitError::Busy(id));
         }
-        let scattered = self.groups.plan(&PlanContext { cluster, controller: &self.controller }, region, group);
+        let scattered = self.groups.plan(&PlanContext { cluster, controller: &self.controller }, region, options);
         let command = match &scattered.plan {
             Some(plan) => self.start(now, region_tree, plan.clone())?,
             None => None,
         };
-        self.groups.record(group, &scattered, now);
+        self.groups.record(options.group, &scattered, now);
         Ok(command)
     }
 
-    /// Returns the names of the enabled schedulers.
+    /// Returns the names of the enabled schedulers. balance-range is enabled while it has a job.
     pub fn schedulers(&self) -> Vec<String> {
         let running = &self.config.schedulers;
         let balance = running.switches().into_iter().filter(|(_, is_enabled)| *is_enabled);
-        let balance = balance.map(|(name, _)| name.to_owned());
+        let range = self.range_run.as_ref().map(|_| BALANCE_RANGE);
+        let balance = balance.map(|(name, _)| name).chain(range).map(str::to_owned);
         balance.chain(running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"))).collect()
     }
 

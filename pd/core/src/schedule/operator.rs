@@ -57,6 +57,8 @@ pub struct Plan {
     pub kind: Kind,
     /// Whether an administrator requested it. Admin operators bypass the schedule and store limits.
     pub is_admin: bool,
+    /// Whether its peers count against the store limits, and thereby delay other operators.
+    pub is_charged: bool,
     /// The future merge target, if this plan moves a peer to one of that region's stores.
     pub colocate_with: Option<u64>,
     pub steps: Vec<Step>,
@@ -65,7 +67,7 @@ pub struct Plan {
 impl Plan {
     /// Creates a plan of a checker or a scheduler.
     pub fn new(region: u64, desc: &'static str, kind: Kind, steps: Vec<Step>) -> Plan {
-        Plan { region, desc, kind, is_admin: false, colocate_with: None, steps }
+        Plan { region, desc, kind, is_admin: false, is_charged: true, colocate_with: None, steps }
     }
 
     /// Creates a checker's plan that splits a region at the first of `keys`, or returns `None` if there are none.

@@ -100,14 +100,19 @@ impl<'a> PlanContext<'a> {
 
     /// Returns whether a store can take a new peer now: it is not busy, slow or at one of its limits.
     pub fn is_ready_for_peer(&self, region: &Region, store: &StoreView) -> bool {
+        let (limits, rates) = (&self.controller.limits, self.cluster.config.rates(store.id));
+        self.keeps_up(store)
+            && limits.is_available(self.cluster.now, store.id, LimitType::Add, rates, cost(region.size_mib()))
+    }
+
+    /// Like [`is_ready_for_peer`](Self::is_ready_for_peer), but ignores the store limit.
+    pub fn keeps_up(&self, store: &StoreView) -> bool {
         let config = self.cluster.config;
         let pending = self.cluster.region_tree.store_totals(store.id).map_or(0, |totals| totals.pending);
-        let (limits, rates) = (&self.controller.limits, config.rates(store.id));
         !store.is_busy
             && !store.is_slow()
             && store.snapshots <= config.max_snapshot_count
             && pending <= config.max_pending_peer_count
-            && limits.is_available(self.cluster.now, store.id, LimitType::Add, rates, cost(region.size_mib()))
     }
 
     /// Returns the stores that could fill `slot`, ignoring temporary conditions.

@@ -30,6 +30,23 @@ struct Group {
     used: Instant,
 }
 
+/// What a client asks of a scatter.
+#[derive(Clone, Copy, Debug)]
+pub struct ScatterOptions<'a> {
+    /// The name of the group.
+    pub group: &'a str,
+    /// Whether the moves neither heed the store limits nor count against them. BR and Lightning ask for that, because
+    /// they scatter thousands of empty regions at once.
+    pub skips_store_limit: bool,
+}
+
+impl ScatterOptions<'_> {
+    /// Returns the options of a scatter within the store limits.
+    pub fn of(group: &str) -> ScatterOptions<'_> {
+        ScatterOptions { group, skips_store_limit: false }
+    }
+}
+
 /// The placement chosen for one region.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ScatterPlacement {
@@ -41,10 +58,11 @@ pub struct ScatterPlacement {
 
 impl Groups {
     /// Plans the placement of one region of a group. Call [`Groups::record`] once the plan is admitted.
-    pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, group: &str) -> ScatterPlacement {
+    pub fn plan(&self, ctx: &PlanContext<'_>, region: &Region, options: ScatterOptions<'_>) -> ScatterPlacement {
+        let ScatterOptions { group, skips_store_limit } = options;
         let group = self.0.get(kept_name(group)).cloned().unwrap_or_default();
         let may_move = ctx.cluster.config.enable_joint_consensus && super::merge::is_fully_replicated(ctx, region);
-        let pairs = if may_move { pick_moves(ctx, region, &group) } else { Vec::new() };
+        let pairs = if may_move { pick_moves(ctx, region, &group, skips_store_limit) } else { Vec::new() };
         let (mut steps, from) = ctx.replace_all(region, &pairs).unwrap_or_default();
         let layout = ctx.layout_after(region, &pairs).unwrap_or_else(|| Layout::of(&ctx.cluster, region));
         let after = |old: &Peer| pairs.iter().find(|(moved, _)| moved.id == old.id).map_or(*old, |(_, new)| *new);
@@ -65,8 +83,11 @@ impl Groups {
             steps.push(Step::TransferLeader { from, to });
         }
         let leader = transferee.map(|peer| peer.store_id);
-        let plan = (!steps.is_empty())
-            .then(|| Plan { is_admin: true, ..Plan::new(region.meta.id, "scatter-region", Kind::Scatter, steps) });
+        let plan = (!steps.is_empty()).then(|| Plan {
+            is_admin: true,
+            is_charged: !skips_store_limit,
+            ..Plan::new(region.meta.id, "scatter-region", Kind::Scatter, steps)
+        });
         ScatterPlacement { plan, stores, leader }
     }
 
@@ -90,7 +111,7 @@ fn kept_name(group: &str) -> &[u8] {
 
 /// Pairs each peer that should move with its replacement, on a store that has fewer peers of the group and does not
 /// worsen the fit.
-fn pick_moves(ctx: &PlanContext<'_>, region: &Region, group: &Group) -> Vec<(Peer, Peer)> {
+fn pick_moves(ctx: &PlanContext<'_>, region: &Region, group: &Group, skips_store_limit: bool) -> Vec<(Peer, Peer)> {
     let count = |store: u64| group.peers.get(&store).copied().unwrap_or(0);
     let mut pairs: Vec<(Peer, Peer)> = Vec::new();
     let mut fit = ctx.cluster.fit(region);
@@ -101,7 +122,7 @@ fn pick_moves(ctx: &PlanContext<'_>, region: &Region, group: &Group) -> Vec<(Pee
         let is_lighter = |store: &&StoreView| {
             count(store.id) < count(old.store_id)
                 && pairs.iter().all(|(_, new)| new.store_id != store.id)
-                && ctx.is_ready_for_peer(region, store)
+                && if skips_store_limit { ctx.keeps_up(store) } else { ctx.is_ready_for_peer(region, store) }
         };
         let Some(store) = ctx.candidates(region, &slot).filter(is_lighter).min_by_key(|store| count(store.id)) else {
             continue;
@@ -127,7 +148,7 @@ mod tests {
             let range = (format!("{id}"), format!("{}", id + 1));
             env.report(heartbeat(id, (&range.0, &range.1), 1, &[voter(1), voter(2), voter(3)]));
             let region = env.region_tree.by_id(id).expect("a region");
-            let scattered = groups.plan(&env.context(), region, "g");
+            let scattered = groups.plan(&env.context(), region, ScatterOptions::of("g"));
             groups.record("g", &scattered, NOW);
         }
         let group = &groups.0[kept_name("g")];
@@ -141,7 +162,7 @@ mod tests {
         let mut env = TestCluster::new(1);
         env.region(1, &[voter(1)]);
         let region = env.region_tree.by_id(1).expect("a region");
-        assert_eq!(Groups::default().plan(&env.context(), region, "").plan, None);
+        assert_eq!(Groups::default().plan(&env.context(), region, ScatterOptions::of("")).plan, None);
     }
 
     #[test]

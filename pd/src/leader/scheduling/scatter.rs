@@ -3,6 +3,7 @@
 use super::LeaderState;
 use super::operators::{fetch_ids, push};
 use pd_core::schedule::AdmitError;
+use pd_core::schedule::scatter::ScatterOptions;
 use proto::rpc::Status;
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ pub(crate) struct ScatterResult {
 pub(crate) async fn scatter_regions(
     leader_state: &LeaderState,
     ids: &[u64],
-    group: &str,
+    options: ScatterOptions<'_>,
     rounds: u64,
 ) -> Result<ScatterResult, Status> {
     if ids.len() > REGIONS_MAX {
@@ -44,7 +45,7 @@ pub(crate) async fn scatter_regions(
         super::refresh_stores(leader_state);
         let mut busy = Vec::new();
         for (at, id) in remaining.into_iter().enumerate() {
-            match scatter_one(leader_state, id, group).await {
+            match scatter_one(leader_state, id, options).await {
                 Ok(()) => {}
                 Err(AdmitError::NoRegion(_)) if leader_state.regions.tree().by_id(id).is_none() => failed.push(id),
                 Err(_) => busy.push(id),
@@ -64,8 +65,13 @@ pub(crate) async fn scatter_regions(
 }
 
 /// Scatters one region of a group, allocating ids if necessary.
-pub(crate) async fn scatter_one(leader_state: &LeaderState, region: u64, group: &str) -> Result<(), AdmitError> {
-    let scatter = || leader_state.scheduler_mut().scatter(executor::now(), &leader_state.regions.tree(), region, group);
+pub(crate) async fn scatter_one(
+    leader_state: &LeaderState,
+    region: u64,
+    options: ScatterOptions<'_>,
+) -> Result<(), AdmitError> {
+    let scatter =
+        || leader_state.scheduler_mut().scatter(executor::now(), &leader_state.regions.tree(), region, options);
     let mut outcome = scatter();
     if outcome == Err(AdmitError::NoIds) {
         let _ = fetch_ids(leader_state).await;

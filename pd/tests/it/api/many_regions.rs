@@ -57,17 +57,40 @@ fn rest_lists_run_in_slices() {
     });
 }
 
+/// Adds three empty stores, to which only a scatter moves regions.
+async fn fill_and_add_stores(pd: &Pd) {
+    let settings = json!({ "max-replicas": 1, "region-schedule-limit": 0, "merge-schedule-limit": 0 });
+    fill(pd).await;
+    assert_eq!(pd.http("POST", "/pd/api/v1/config", &settings.to_string()).await.0, 200);
+    for store_id in 1..=4 {
+        assert_eq!(pd.put_store(store(store_id)).await, None);
+        let (capacity, available) = (1 << 40, 1 << 40);
+        pd.store_heartbeat(pdpb::StoreStats { store_id, capacity, available, ..Default::default() }).await;
+    }
+}
+
+#[test]
+fn a_scatter_skips_the_store_limits_on_request() {
+    with_pd(|pd| async move {
+        fill_and_add_stores(&pd).await;
+        let scatter = async |ids: std::ops::Range<u64>, skip_store_limit| {
+            let (header, group, regions_id) = (pd.header(), ids.start.to_string(), ids.collect());
+            let request =
+                pdpb::ScatterRegionRequest { header, group, regions_id, skip_store_limit, ..Default::default() };
+            assert_eq!(pd.pd.scatter_region(cx(), &request).await.expect("response").finished_percentage, 100);
+            pd.get_json("/pd/api/v1/operators").await.as_array().expect("a list").len()
+        };
+        assert_eq!(scatter(2..802, true).await, 600);
+        // The limit of 75 small peers per store and minute is still unused.
+        let limited = scatter(802..1602, false).await - 600;
+        assert!((220..500).contains(&limited), "{limited} moves");
+    });
+}
+
 #[test]
 fn a_scatter_uses_stores_that_have_just_joined() {
     with_pd(|pd| async move {
-        let settings = json!({ "max-replicas": 1, "region-schedule-limit": 0, "merge-schedule-limit": 0 });
-        fill(&pd).await;
-        assert_eq!(pd.http("POST", "/pd/api/v1/config", &settings.to_string()).await.0, 200);
-        for store_id in 1..=4 {
-            assert_eq!(pd.put_store(store(store_id)).await, None);
-            let (capacity, available) = (1 << 40, 1 << 40);
-            pd.store_heartbeat(pdpb::StoreStats { store_id, capacity, available, ..Default::default() }).await;
-        }
+        fill_and_add_stores(&pd).await;
         let request = json!({ "regions_id": Vec::from_iter(2..102) });
         assert_eq!(pd.http("POST", "/pd/api/v1/regions/scatter", &request.to_string()).await.0, 200);
         let operators = pd.get_json("/pd/api/v1/operators").await;

@@ -2,6 +2,7 @@
 
 use base::{Instant, Prng};
 use pd_core::region_tree::RegionTree;
+use pd_core::schedule::scatter::ScatterOptions;
 use pd_core::schedule::view::StoreView;
 use pd_core::schedule::{ScheduleCommand, ScheduleConfig, Scheduler};
 use proto::eraftpb::ConfChangeType;
@@ -160,6 +161,17 @@ impl World {
         self.scheduler.set_config(config);
     }
 
+    /// Replaces PD's leader by one that knows only the settings, the rules and the regions' metadata.
+    pub(crate) fn change_pd_leader(&mut self) {
+        let rules = pd_core::schedule::rules::PlacementRules::new(self.scheduler.rules().set().clone());
+        self.scheduler = Scheduler::new(self.scheduler.config().clone(), self.now);
+        self.scheduler.set_rules(rules);
+        for region in std::mem::take(&mut self.region_tree).iter() {
+            self.region_tree.report(&region.meta).expect("the regions do not overlap");
+        }
+        self.operators_created = 0;
+    }
+
     pub(crate) fn run_for(&mut self, time: Duration) -> Checked {
         let end = self.now + time;
         while self.now < end {
@@ -188,7 +200,7 @@ impl World {
         let ids: Vec<u64> = self.regions.keys().copied().collect();
         for id in ids {
             let command = loop {
-                match self.scheduler.scatter(self.now, &self.region_tree, id, "all") {
+                match self.scheduler.scatter(self.now, &self.region_tree, id, ScatterOptions::of("all")) {
                     Ok(command) => break command,
                     Err(pd_core::schedule::AdmitError::NoIds | pd_core::schedule::AdmitError::Busy(_)) => {
                         self.step()?
@@ -383,7 +395,7 @@ impl World {
     }
 
     /// Gives the keys below `key` to a new region.
-    fn split(&mut self, id: u64, key: &bytes::Bytes) {
+    pub(crate) fn split(&mut self, id: u64, key: &bytes::Bytes) {
         let region = self.regions.get_mut(&id).expect("a region");
         region.meta.region_epoch.as_mut().expect("an epoch").version += 1;
         region.next_report = self.now;
