@@ -22,8 +22,8 @@ pub(crate) struct Search {
     reader: Take<BufReader<File>>,
     /// Unix milliseconds.
     times: RangeInclusive<i64>,
-    /// Empty for all levels.
-    levels: Vec<LogLevel>,
+    /// Empty for all levels. An unknown level selects no message.
+    levels: Vec<i32>,
     /// A message must match all of them.
     patterns: RegexSet,
     /// The time and level of the last message, which also apply to lines without their own, such as a backtrace.
@@ -41,8 +41,8 @@ impl Search {
                 "cannot search the log: standard error is not a file; redirect it to one, or set --log-file",
             ));
         }
-        let mut levels: Vec<LogLevel> = request.levels().collect();
-        levels.sort();
+        let mut levels = request.levels.clone();
+        levels.sort_unstable();
         levels.dedup();
         Ok(Search {
             reader: BufReader::new(File::open(path).map_err(read_error)?).take(metadata.len()),
@@ -85,7 +85,7 @@ impl Search {
         let ((time, level), message) = (self.header?, parsed.map_or(line, |(_, message)| message));
         let is_selected = !message.is_empty()
             && self.times.contains(&time)
-            && (self.levels.is_empty() || self.levels.contains(&level))
+            && (self.levels.is_empty() || self.levels.contains(&level.into()))
             && self.patterns.matches(message).matched_all();
         is_selected.then(|| LogMessage { time, level: level.into(), message: message.to_owned() })
     }
@@ -160,6 +160,7 @@ mod tests {
             (matching(&["leader", "^pd"]), vec![1000]),
             (SearchLogRequest { start_time: 1001, end_time: 2000, ..matching(&[]) }, vec![2000, 2000]),
             (SearchLogRequest { levels: vec![LogLevel::Warn.into()], ..matching(&["disk"]) }, vec![3000]),
+            (SearchLogRequest { levels: vec![99], ..matching(&[]) }, vec![]),
         ] {
             let found = search(LOG, &request).expect("searched");
             assert_eq!(found.iter().map(|message| message.time).collect::<Vec<_>>(), times, "{request:?}");

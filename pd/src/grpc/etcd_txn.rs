@@ -83,9 +83,7 @@ fn check_txn(request: &TxnRequest, depth: usize) -> Result<Writes<'_>, Status> {
     if depth > DEPTH_MAX {
         return Err(Status::invalid_argument("etcdserver: txn requests are nested too deeply"));
     }
-    if request.compare.iter().any(|compare| compare.key.is_empty()) {
-        return Err(key_missing());
-    }
+    request.compare.iter().try_for_each(check_compare)?;
     // Only one branch runs, so the two may write the same keys.
     let (mut writes, failure) = (check_branch(&request.success, depth)?, check_branch(&request.failure, depth)?);
     writes.bytes = writes.bytes.max(failure.bytes);
@@ -118,8 +116,24 @@ fn check_branch(ops: &[RequestOp], depth: usize) -> Result<Writes<'_>, Status> {
     Ok(writes)
 }
 
+fn check_compare(compare: &Compare) -> Result<(), Status> {
+    if compare.key.is_empty() {
+        return Err(key_missing());
+    }
+    if !CompareResult::is_valid(compare.result) || !CompareTarget::is_valid(compare.target) {
+        return Err(Status::invalid_argument("etcdserver: unknown result or target of a comparison"));
+    }
+    Ok(())
+}
+
 pub(super) fn check_range(range: &RangeRequest) -> Result<(), Status> {
-    if range.key.is_empty() { Err(key_missing()) } else { Ok(()) }
+    if range.key.is_empty() {
+        return Err(key_missing());
+    }
+    if !SortOrder::is_valid(range.sort_order) || !SortTarget::is_valid(range.sort_target) {
+        return Err(Status::invalid_argument("etcdserver: invalid sort option"));
+    }
+    Ok(())
 }
 
 fn check_put(put: &PutRequest) -> Result<(), Status> {

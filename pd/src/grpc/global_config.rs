@@ -19,7 +19,8 @@ pub(super) async fn store_global_config(
     let (mut ops, mut bytes) = (Vec::new(), 0);
     for item in request.changes {
         let key = Bytes::from(format!("{prefix}{}", item.name));
-        if item.kind() == EventType::Delete {
+        let unknown = |_| Status::invalid_argument(format!("unknown kind {} of a config item", item.kind));
+        if EventType::try_from(item.kind).map_err(unknown)? == EventType::Delete {
             ops.push(Op::delete(key));
             continue;
         }

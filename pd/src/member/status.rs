@@ -145,6 +145,9 @@ pub(super) struct EtcdStatus(pub(super) Rc<Member>);
 impl EtcdStatus {
     /// Executes a membership change. Returns the affected member's id and the resulting member list.
     async fn change(&self, action: MemberAction, id: u64, urls: Vec<String>) -> Result<(u64, MemberList), Status> {
+        if urls.len() > 1 {
+            return Err(Status::invalid_argument("a member has one URL, but peer_urls has several"));
+        }
         let url = urls.into_iter().next().unwrap_or_default();
         let request = MemberRequest { action: action.into(), id, name: String::new(), url, hops: 0 };
         let response = self.0.change_members(request).await?;

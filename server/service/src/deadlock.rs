@@ -5,7 +5,8 @@ use std::rc::Rc;
 use base::CoreId;
 use mvcc::txn::{TimeStamp, Wait};
 use proto::deadlock::{
-    Deadlock, DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse, WaitForEntry,
+    Deadlock, DeadlockRequest, DeadlockRequestType, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse,
+    WaitForEntry,
 };
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
@@ -36,6 +37,9 @@ impl Deadlock for DeadlockHandle {
         responses: Outbound<DeadlockResponse>,
     ) -> Result<(), Status> {
         while let Some(request) = requests.next().await? {
+            if !DeadlockRequestType::is_valid(request.tp) {
+                return Err(Status::invalid_argument(format!("unknown deadlock request type {}", request.tp)));
+            }
             let (reply, receiver) = reply();
             self.0.control(CoreId(0), CoordinatorMessage::Detect { request: Box::new(request), reply });
             let response = receiver.wait().await.ok_or_else(|| Status::unavailable("TiKV is Closing"))??;

@@ -5,6 +5,7 @@ mod check_secondary_locks;
 mod check_txn_status;
 mod commit;
 mod delete_range;
+mod enums;
 mod flashback;
 mod flush;
 mod heart_beat;

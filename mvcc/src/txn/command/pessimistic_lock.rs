@@ -4,6 +4,7 @@ use bytes::Bytes;
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
+use super::enums::known;
 use crate::ReadView;
 use crate::txn::error::Conflict;
 use crate::txn::reader::last_change_after;
@@ -32,12 +33,17 @@ pub fn pessimistic_lock<V: ReadView>(
     reader: &Reader<'_, V>,
     request: &kv::PessimisticLockRequest,
 ) -> Result<Planned<kv::PessimisticLockResponse>, TxnError> {
+    let mode: kv::PessimisticLockWakeUpMode = known(request.wake_up_mode, "wake-up mode")?;
+    #[allow(deprecated, reason = "its client would take the empty response for the key's value")]
+    if request.force {
+        return Err(TxnError::Invalid("force is not supported; use wake_up_mode".into()));
+    }
     let acquirer = Acquirer {
         reader,
         request,
         start_ts: TimeStamp(request.start_version),
         for_update_ts: TimeStamp(request.for_update_ts),
-        allows_conflict: request.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock,
+        allows_conflict: mode == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock,
     };
     if acquirer.allows_conflict && request.mutations.len() > 1 {
         return Err(TxnError::Invalid("a lock with conflict supports only one key".into()));
@@ -48,7 +54,8 @@ pub fn pessimistic_lock<V: ReadView>(
     let mut plan = Plan::default();
     let mut response = kv::PessimisticLockResponse::default();
     for mutation in &request.mutations {
-        let is_shared = match mutation.op() {
+        known::<kv::Assertion>(mutation.assertion, "assertion")?;
+        let is_shared = match known(mutation.op, "mutation kind")? {
             kv::Op::PessimisticLock => false,
             kv::Op::SharedPessimisticLock if mutation.key == request.primary_lock => {
                 return Err(TxnError::shared_primary());

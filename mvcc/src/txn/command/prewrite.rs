@@ -8,6 +8,7 @@ use proto::kvrpcpb as kv;
 use proto::kvrpcpb::prewrite_request::PessimisticAction;
 use proto::kvrpcpb::write_conflict::Reason;
 
+use super::enums::known;
 use crate::txn::codec::{LastChange, SHORT_VALUE_BYTES_MAX};
 use crate::txn::error::{Conflict, FailedAssertion};
 use crate::txn::reader::{Findings, last_change_after};
@@ -204,6 +205,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     }
 
     fn check_all(&self) -> Result<Outcome, TxnError> {
+        known::<kv::AssertionLevel>(self.request.assertion_level, "assertion level")?;
+        if !self.request.txn_file_chunks.is_empty() {
+            return Err(TxnError::Invalid("txn_file_chunks is not supported; send the mutations".into()));
+        }
         let mut checks = Checks::default();
         let saved = self.reader.progress().map(|Progress(saved)| saved);
         if let Some((before, findings)) = saved.and_then(OnceLock::get).map(Box::as_ref) {
@@ -291,10 +296,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             true => self.request.pessimistic_actions.get(index).copied().unwrap_or_default(),
             false => PessimisticAction::SkipPessimisticCheck as i32,
         };
-        let action = PessimisticAction::try_from(action).unwrap_or(PessimisticAction::SkipPessimisticCheck);
-        // `mutation.op()` maps unknown kinds to Put, which would write an empty value.
-        let op = kv::Op::try_from(mutation.op)
-            .map_err(|_| TxnError::Invalid(format!("unknown mutation kind {}", mutation.op)))?;
+        let action: PessimisticAction = known(action, "pessimistic action")?;
+        let op: kv::Op = known(mutation.op, "mutation kind")?;
+        known::<kv::Assertion>(mutation.assertion, "assertion")?;
         let kind = match op {
             kv::Op::Put | kv::Op::Insert => Some(LockKind::Put),
             kv::Op::Del => Some(LockKind::Delete),
@@ -344,8 +348,8 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
         };
         let newest = if skips { None } else { Some(self.check_constraints(mutation, &encoded, action)?) };
         // Level Fast checks an assertion only if the newest record is known without another read.
-        let known = newest.as_ref().or(amended.as_ref()).map(Option::as_ref).or(self.is_empty_flush.then_some(None));
-        if let Some(failed) = self.check_assertion(mutation, &encoded, known)? {
+        let loaded = newest.as_ref().or(amended.as_ref()).map(Option::as_ref).or(self.is_empty_flush.then_some(None));
+        if let Some(failed) = self.check_assertion(mutation, &encoded, loaded)? {
             if skips {
                 // A write conflict takes precedence over a failed assertion.
                 self.check_constraints(mutation, &encoded, action)?;

@@ -76,6 +76,9 @@ impl Watchers {
         if !matches!(request.range_end[..], [] | [0]) && request.key >= request.range_end {
             return Err("mvcc: watcher range is empty");
         }
+        if !request.filters.iter().copied().all(FilterType::is_valid) {
+            return Err("etcdserver: unknown watch filter");
+        }
         if self.by_id.len() >= WATCHES_MAX {
             return Err("etcdserver: too many watches on one stream");
         }

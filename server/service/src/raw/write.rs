@@ -85,7 +85,9 @@ impl Request {
 
     pub(super) async fn batch_put(&mut self, message: kv::RawBatchPutRequest) -> Outcome<kv::RawBatchPutResponse> {
         let context = message.context.unwrap_or_default();
-        let (pairs, ttls) = (self.pool_dropped(message.pairs), message.ttls);
+        #[allow(deprecated, reason = "old clients send one TTL in its own field")]
+        let ttls = if message.ttls.is_empty() && message.ttl != 0 { vec![message.ttl] } else { message.ttls };
+        let pairs = self.pool_dropped(message.pairs);
         let (count, reader) = (pairs.len(), self.check_raw_request(&context, &message.cf, [])?);
         let check = |pairs: &[kv::KvPair]| {
             self.check_raw_write(&context, &message.cf, pairs.iter().map(|pair| &pair.key)).map(drop)
@@ -235,8 +237,9 @@ impl Request {
 
     pub(super) async fn compare_and_swap(&mut self, message: kv::RawCasRequest) -> Outcome<kv::RawCasResponse> {
         let context = message.context.clone().unwrap_or_default();
+        let context = if message.delete { allow_on_full_disk(Some(context)) } else { context };
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
-        let expires = self.expiry_from_ttl(reader, message.ttl)?;
+        let expires = if message.delete { 0 } else { self.expiry_from_ttl(reader, message.ttl)? };
         self.region.set(Some(context.region_id.into()));
         let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
         inner.body_bytes = self.body_bytes;
@@ -268,10 +271,14 @@ impl Request {
             None => message.previous_not_exist,
             Some(value) => !message.previous_not_exist && value.value == message.previous_value,
         };
-        if expected {
+        if expected && !(message.delete && found.is_none()) {
             let stamp = self.stamp(&context, reader).await?.without_turn();
             let ts = stamp.ts;
-            let change = self.for_pairs(1, move || put_change(reader, &message.key, &message.value, expires, ts)).await;
+            let change = move || match message.delete {
+                true => delete_change(reader, &message.key, ts),
+                false => put_change(reader, &message.key, &message.value, expires, ts),
+            };
+            let change = self.for_pairs(1, change).await;
             // Another leader may have written between two terms of this peer.
             let ignores_term = self.shard(&context)?.ctx.config.is_injected(InjectedBug::CasSkipsTermCheck);
             let term = (!ignores_term).then_some(read.term);

@@ -19,6 +19,7 @@ mod flashback;
 mod full_disk;
 mod gc_horizon;
 mod get_group;
+mod index_lookup;
 mod pessimistic_lock;
 mod pipelined_dml;
 mod propose;
@@ -58,9 +59,10 @@ impl From<TxnError> for CommandError {
 }
 
 impl Request {
-    /// Checks the API version, for reads and for commands that take locks. Under API V2, also checks the mode (first
-    /// byte) of every key: `x` in a V2 request, and TiDB's `m` or `t` in a V1 request.
+    /// Checks the API version and the isolation level, for reads and for commands that take locks. Under API V2, also
+    /// checks the mode (first byte) of every key: `x` in a V2 request, and TiDB's `m` or `t` in a V1 request.
     fn check_txn<'a>(&self, context: &Context, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
+        check_isolation(context)?;
         let storage = self.storage_version();
         let requested = kv::ApiVersion::try_from(context.api_version).ok();
         let modes: &[u8] = match (self.service.host.node.api, requested) {
@@ -186,6 +188,14 @@ fn encode_all<'a>(keys: impl IntoIterator<Item = &'a Bytes>) -> Vec<Bytes> {
 fn ranges_of(keys: &[Bytes]) -> Vec<kv::KeyRange> {
     let range = |key: &Bytes| kv::KeyRange { start_key: key.clone(), end_key: [&key[..], &[0]].concat().into() };
     replica_read::ranges_to_check(keys.iter().map(range))
+}
+
+/// Refuses an unknown isolation level, which prost would take for snapshot isolation.
+fn check_isolation(context: &Context) -> Outcome<()> {
+    match kv::IsolationLevel::is_valid(context.isolation_level) {
+        true => Ok(()),
+        false => Err(CommandError::Request(format!("unknown isolation level {}", context.isolation_level))),
+    }
 }
 
 /// Checks that some node could accept a primary key. Each lock of the transaction stores a copy of it.

@@ -57,6 +57,7 @@ impl Request {
     /// Serves `ReadIndex`: returns the index that a replica must apply before it reads, or a blocking memory lock.
     pub(crate) async fn read_index(&mut self, message: kv::ReadIndexRequest) -> Outcome<kv::ReadIndexResponse> {
         let context = message.context.unwrap_or_default();
+        super::check_isolation(&context)?;
         let options = ReadOptions::from_context(&context, message.start_ts);
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
