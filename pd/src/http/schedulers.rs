@@ -2,13 +2,13 @@
 
 use super::encoding::{Query, rfc3339};
 use super::regions::parse_id;
-use super::{Failure, Reply, json_body, ok};
+use super::{Failure, Reply, json_body, ok, range_jobs};
 use crate::leader::LeaderState;
 use crate::leader::scheduling::change_settings;
 use base::{Instant, UnixTime};
 use net::HttpRequest;
 use pd_core::schedule::config::{Schedulers, as_batch, as_number};
-use pd_core::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
+use pd_core::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_RANGE, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
 use pd_core::state::ClusterError;
 use serde_json::{Map, Value, json};
 use std::ops::Range;
@@ -78,10 +78,13 @@ pub(super) fn diagnose(leader_state: &LeaderState, name: &str) -> Reply {
     ok(json!({ "name": name, "status": status, "summary": "", "timestamp": now }))
 }
 
-/// `POST /schedulers` with `{"name": …, "store_id": n}`.
+/// `POST /schedulers` with `{"name": …, "store_id": n}`, or with a range job.
 pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
+    if name == BALANCE_RANGE {
+        return range_jobs::add(leader_state, request).await;
+    }
     leader_state.admit_write().await?;
     if name == EVICT_LEADER {
         let store = existing_store(leader_state, &body["store_id"])?;
@@ -109,6 +112,9 @@ pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
     if !runs && !evicts {
         return Err(Failure::new(404, "scheduler not found"));
     }
+    if name == BALANCE_RANGE {
+        return range_jobs::cancel_all(leader_state).await;
+    }
     let store = evicted_store(name);
     let change = |running: &mut Schedulers| match (name, store) {
         (EVICT_LEADER, _) => running.evict_leader.clear(),
@@ -123,9 +129,10 @@ pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
 pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
     let period = pause_period(request)?;
     let mut scheduler = leader_state.scheduler_mut();
-    let names: Vec<String> = scheduler.schedulers();
-    let chosen: Vec<String> = names.into_iter().filter(|other| matches_name(other, name)).collect();
-    if chosen.is_empty() && name != "all" {
+    // A pause also holds for the range jobs that are added during it.
+    let names = scheduler.schedulers().into_iter().chain([BALANCE_RANGE.to_owned()]);
+    let chosen: Vec<String> = names.filter(|other| matches_name(other, name)).collect();
+    if chosen.is_empty() {
         return Err(Failure::new(404, "scheduler not found"));
     }
     chosen.iter().for_each(|name| scheduler.pause(name, period.clone()));
@@ -182,7 +189,9 @@ pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest
                 None => Err(Failure::bad_request("Config item is not found.")),
             }
         }
-        ("POST", [HOT_REGION | BALANCE_CORE, "config"]) => Err(Failure::bad_request("Config item is not found.")),
+        ("POST", [HOT_REGION | BALANCE_CORE | BALANCE_RANGE, "config"]) => {
+            Err(Failure::bad_request("Config item is not found."))
+        }
         ("DELETE", [EVICT_LEADER, "delete", store]) => {
             remove(leader_state, &format!("{EVICT_LEADER}-{}", parse_id(store)?)).await
         }

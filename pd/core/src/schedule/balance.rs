@@ -46,7 +46,7 @@ pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
                 return None;
             }
             // The scores are tested first, because ranking the peers costs a fit for each.
-            let is_worthwhile = region.meta.peers.iter().any(has_room) && ctx.cluster.labels.may_balance(region);
+            let is_worthwhile = region.meta.peers.iter().any(has_room) && ctx.may_balance(region);
             is_worthwhile.then(|| ctx.pick_transferee(region, &[source.id]))?.filter(has_room)
         };
         let totals = ctx.cluster.region_tree.store_totals(source.id);
@@ -81,7 +81,7 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
             let mut targets = lighter.filter(narrows_gap).map(|(_, store)| store).filter(has_space).peekable();
             targets.peek()?;
             let old = peer_on(region, source.id)
-                .filter(|_| ctx.cluster.labels.may_balance(region) && !ctx.is_placed_by_load(region, source.id))
+                .filter(|_| ctx.may_balance(region) && !ctx.is_placed_by_load(region, source.id))
                 .filter(|_| is_fully_replicated(ctx, region) && !ctx.is_colocating(region))?;
             let slot = ctx.slot_of(region, old)?;
             let target = targets.find(|store| {

@@ -156,6 +156,8 @@ pub enum ConfigError {
     Overridden(String),
     #[error("config item {name} cannot be {value}")]
     Value { name: String, value: String },
+    #[error("affinity-schedule-limit must be 0: this PD stores affinity groups, but moves no region for them")]
+    AffinityScheduling,
 }
 
 impl ScheduleConfig {
@@ -363,6 +365,9 @@ impl ScheduleConfig {
                 self.patrol_region_interval = time().ok().filter(|time| !time.is_zero()).ok_or_else(bad)?;
             }
             "enable-joint-consensus" => self.enable_joint_consensus = as_bool(value).ok_or_else(bad)?,
+            "affinity-schedule-limit" => {
+                return if number()? == 0 { Ok(()) } else { Err(ConfigError::AffinityScheduling) };
+            }
             "store-limit" => self.store_limit = as_limits(value).ok_or_else(bad)?,
             "schedulers-v2" => self.schedulers = Schedulers::from_json(value).ok_or_else(bad)?,
             _ => match Repair::ALL.into_iter().find(|repair| repair.name() == name) {

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 /// Returns the fixed items of the `schedule` section.
 pub fn schedule() -> Value {
     json!({
+        "affinity-schedule-limit": 0,
         "enable-cross-table-merge": "true",
         "enable-debug-metrics": "false",
         "enable-diagnostic": "true",

@@ -29,9 +29,7 @@ pub(super) struct HotMove {
 impl HotMove {
     /// Returns the operator, or `None` if the move is not allowed now.
     pub(super) fn plan(&self, ctx: &PlanContext<'_>) -> Option<Plan> {
-        let is_free = |region: &&Region| {
-            ctx.is_schedulable(region) && ctx.cluster.labels.may_balance(region) && !is_joint(region)
-        };
+        let is_free = |region: &&Region| ctx.is_schedulable(region) && ctx.may_balance(region) && !is_joint(region);
         let region = ctx.cluster.region(self.region).filter(is_free)?;
         let leads = self.method != Method::MoveFollower;
         let old = peer_on(region, self.from).filter(|old| is_leader_peer(region, old) == leads)?;

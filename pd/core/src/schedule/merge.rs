@@ -97,6 +97,8 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
             && ctx.cluster.labels.may_merge(region, other)
             && ctx.cluster.rules.may_merge(region, other)
             && is_fully_replicated(ctx, other)
+            // Moving peers for a merge would undo the work of a range job.
+            && (have_the_same_stores(region, other) || !ctx.is_distributed(region))
     };
     let neighbours = neighbours.into_iter().flatten().map(std::rc::Rc::as_ref);
     let target = neighbours.filter(is_candidate).min_by_key(|other| other.approximate_size)?;

@@ -3,5 +3,6 @@
 mod gc_model;
 mod load_model;
 mod raft_model;
+mod range_records;
 mod schedule_model;
 mod scripts;

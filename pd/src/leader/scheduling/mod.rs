@@ -1,9 +1,11 @@
 //! Drives the scheduler: runs its ticks, updates its view of the stores, and persists its settings.
 
+pub(crate) mod affinity_groups;
 mod initial_settings;
 pub(crate) mod keyspace_bounds;
 pub(crate) mod operators;
 pub(crate) mod placement_rules;
+pub(crate) mod range_jobs;
 pub(crate) mod region_labels;
 pub(crate) mod scatter;
 pub(crate) mod split;
@@ -19,6 +21,8 @@ use crate::slices::Slice;
 use base::{Instant, UnixTime};
 use bytes::Bytes;
 use operators::{fetch_ids, push_all};
+use pd_core::schedule::affinity::AffinityGroups;
+use pd_core::schedule::range::RangeJobs;
 use pd_core::schedule::{DISCONNECTED_AFTER, ScheduleConfig, Scheduler, StoreView};
 use pd_core::state::State;
 use proto::metapb::{self};
@@ -46,6 +50,8 @@ pub(crate) struct Scheduling {
     override_expiry: Cell<Option<UnixTime>>,
     /// The number and the last revision of the records that the scheduler's verdicts stem from.
     loaded_verdicts: Cell<(usize, i64)>,
+    range_jobs: RefCell<RangeJobs>,
+    affinity_groups: RefCell<AffinityGroups>,
     started: Instant,
 }
 
@@ -55,6 +61,7 @@ impl Scheduling {
         let scheduler = RefCell::new(Scheduler::new(defaults.clone(), now));
         scheduler.borrow_mut().labels_mut().update(&[], region_labels::load(state));
         scheduler.borrow_mut().set_rules(placement_rules::load(state, &defaults));
+        let range_jobs = RefCell::new(range_jobs::load(state, &mut scheduler.borrow_mut(), now));
         let settings = RefCell::new(defaults.clone());
         let scheduling = Scheduling {
             scheduler,
@@ -63,6 +70,8 @@ impl Scheduling {
             persisted: RefCell::default(),
             override_expiry: Cell::new(None),
             loaded_verdicts: Cell::default(),
+            range_jobs,
+            affinity_groups: RefCell::new(affinity_groups::load(state)),
             started: now,
         };
         initial_settings::apply(&config.initial_settings, &scheduling, state);
@@ -144,6 +153,7 @@ pub(crate) async fn schedule(leader_state: Rc<LeaderState>) {
         // Ignore errors from a slow journal: the next tick retries.
         let _ = fetch_ids(&leader_state).await;
         let _ = expire_labels(&leader_state).await;
+        let _ = range_jobs::finish_job(&leader_state).await;
         if checks_stores {
             let _ = save_disconnected_stores(&leader_state).await;
             let _ = tombstone_silent_stores(&leader_state).await;
@@ -160,6 +170,12 @@ async fn tick(leader_state: &LeaderState) -> Option<Duration> {
     push_all(leader_state, steps, &mut unreachable).await;
     for id in ids {
         let step = scheduler()?.patrol(executor::now(), &regions.tree(), id);
+        push_all(leader_state, step, &mut unreachable).await;
+        slice.step().await;
+    }
+    // A range job goes before the other schedulers, with which it shares the schedule limits.
+    while scheduler()?.has_range_work() {
+        let step = executor::with_rng(|prng| scheduler()?.balance_range(executor::now(), &regions.tree(), prng));
         push_all(leader_state, step, &mut unreachable).await;
         slice.step().await;
     }

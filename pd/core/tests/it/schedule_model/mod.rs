@@ -3,6 +3,7 @@
 //! Faults injected into the model show that each check can fail.
 
 mod checks;
+mod range_jobs;
 mod rules;
 mod world;
 
