@@ -104,6 +104,12 @@ features! {
     LogBackup 30,
     /// Nodes and PD members encrypt their files, and change methods and keys.
     Encryption 40,
+    /// Tables have TiDB's keys and an index, whose lookups are pushed down.
+    IndexLookups 50,
+    /// Some swaps delete their key.
+    DeletingSwaps 40,
+    /// An administrator has PD spread the leaders, peers or learners of key ranges.
+    RangeJobs 25,
 }
 
 impl Feature {
@@ -117,8 +123,8 @@ impl Feature {
         use Feature::{ApiV2, Raw, Tables};
         match self {
             Feature::CarelessClient => others.has(Feature::Transactions) || others.has(Tables),
-            Feature::Ttl => others.has(Raw),
-            Feature::Keyspaces => others.has(ApiV2) && others.has(Tables),
+            Feature::Ttl | Feature::DeletingSwaps => others.has(Raw),
+            Feature::Keyspaces | Feature::IndexLookups => others.has(ApiV2) && others.has(Tables),
             Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup => others.has(ApiV2) || !others.has(Raw),
             Feature::NodeGc | Feature::CarelessGc => others.has(Feature::Gc),
             Feature::Imports | Feature::Backups => others.has(Raw) || others.has(Tables),
@@ -135,10 +141,11 @@ impl Feature {
 pub struct Features(u64);
 
 impl Features {
-    /// Draws each feature independently. `Encryption` has its own PRNG, so that it does not change a seed's faults.
+    /// Draws each feature independently. Those from `Encryption` on have their own PRNG, so that they do not change a
+    /// seed's faults.
     pub(super) fn draw(seed: u64, prng: &mut Prng) -> Features {
         let mut own = Prng::new(base::hash::fold(seed, 0xE2C7));
-        let mut chance = |feature| if feature == Feature::Encryption { own.below(100) } else { prng.below(100) };
+        let mut chance = |feature| if feature >= Feature::Encryption { own.below(100) } else { prng.below(100) };
         let drawn = CHANCES.iter().filter(|(feature, percent)| chance(*feature) < *percent);
         drawn.map(|(feature, _)| *feature).collect()
     }

@@ -13,6 +13,7 @@ mod coverage;
 mod lasting_faults;
 mod odd_round;
 mod progress;
+mod range_jobs;
 pub(super) mod rebuilds;
 mod rounds;
 mod settings;

@@ -108,6 +108,9 @@ impl Cluster {
         if plan.has(Feature::Rebuilds) {
             tasks.push(super::rebuilds::run(prng.fork(), history(), stop()).boxed_local());
         }
+        if plan.has(Feature::RangeJobs) {
+            tasks.push(super::range_jobs::run(self.seed, history(), stop(), plan).boxed_local());
+        }
         let count = tasks.len() as u64 + u64::from(plan.has(Feature::Gc));
         tasks.into_iter().for_each(|task| self.sim.spawn_on(self.client, task));
         count + self.start_rule_changes(history(), stop())
