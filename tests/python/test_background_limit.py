@@ -8,22 +8,22 @@ import pytest
 from client.answers import committed
 from client.calls import scan
 from client.patience import wait_for
-from client.protos import ImportStub, groups, sst
+from client.protos import ImportStub, groups, kv, sst
 
 CONFIG = '[raftstore]\npd-store-heartbeat-tick-interval = "200ms"\n'
 
 
-def set_background(cluster, **settings):
-    group = groups.ResourceGroup(name="default", mode=groups.RUMode, background_settings=settings)
+def set_background(cluster, keyspace_id=None, **settings):
+    group = groups.ResourceGroup(name="default", mode=groups.RUMode, background_settings=settings, keyspace_id=keyspace_id)
     group.r_u_settings.r_u.settings.fill_rate = 1 << 30
     with grpc.insecure_channel(cluster.pd_address) as channel:
         modify = channel.unary_unary("/resource_manager.ResourceManager/ModifyResourceGroup")
         modify(groups.PutResourceGroupRequest(group=group).SerializeToString(), timeout=30)
 
 
-def is_background(client):
+def is_background(client, prefix=b""):
     before = client.store.metric("basalt_service_background_total")
-    client.ask(scan(b"k", b"l", 20, limit=1))
+    client.ask(scan(prefix + b"k", prefix + b"l", 20, limit=1))
     return client.store.metric("basalt_service_background_total") > before
 
 
@@ -42,6 +42,24 @@ def test_background_scans_keep_to_their_limit(start):
         assert time.monotonic() - started >= 0.45
         set_background(cluster)
         wait_for("the end of the setting", lambda: not is_background(ddl))
+
+
+def test_the_limit_of_a_keyspace_spares_the_others(start):
+    config = CONFIG + "[storage]\napi-version = 2\n"
+    with start("background-keyspaces", cores=1, api_version=kv.V2, config=config) as cluster:
+
+        def is_limited(keyspace):
+            prefix = b"x\0\0" + bytes([keyspace])
+            client = cluster.client(prefix + b"k").using(request_source="internal_ddl", keyspace_id=keyspace)
+            return is_background(client, prefix)
+
+        set_background(cluster, {"value": 0}, job_types=["ddl"], utilization_limit=50)
+        wait_for("the keyspace's setting", lambda: is_limited(0))
+        assert not is_limited(1)
+        set_background(cluster, {"value": 0})
+        wait_for("the end of the setting", lambda: not is_limited(0))
+        set_background(cluster, job_types=["ddl"], utilization_limit=50)
+        wait_for("the cluster's setting", lambda: is_limited(0) and is_limited(1))
 
 
 def test_a_background_task_pays_for_its_writes_with_its_next_read(start):

@@ -32,6 +32,6 @@ pub use config::{BackupConfig, CdcConfig, LogBackupConfig, ServiceConfig};
 pub use dispatch::ServiceHandle;
 pub use dispatch::forward::Forwarding;
 pub use dispatch::router::serve_remote;
-pub use shared::{BackgroundLimit, OnlineDuration, OverloadGauge, ServiceResources};
+pub use shared::{BackgroundLimit, BackgroundLimits, OnlineDuration, OverloadGauge, ServiceResources};
 pub use state::health::heartbeat_slow_score;
 pub use state::{LockResolver, TikvService};

@@ -1,7 +1,10 @@
-//! Follows the background settings of the default resource group, the only one for which TiDB accepts them.
+//! Follows the background settings of the default resource groups, the only ones for which TiDB accepts them.
 
 use std::rc::Rc;
 use std::sync::Arc;
+
+use proto::resource_manager::ResourceGroup;
+use shard::ApiMode;
 
 use crate::Node;
 use crate::coordinator::Coordinator;
@@ -11,16 +14,23 @@ use crate::error::{NodeError, pd_error};
 pub(crate) async fn follow(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     loop {
         if let Err(error) = fetch(&node, &coordinator).await {
-            tracing::debug!(%error, "failed to fetch the default resource group");
+            tracing::debug!(%error, "failed to fetch the default resource groups");
         }
         executor::sleep(node.config.store_heartbeat).await;
     }
 }
 
 async fn fetch(node: &Node, coordinator: &Coordinator) -> Result<(), NodeError> {
-    let group = coordinator.pd()?.resource_group("default").await.map_err(pd_error)?;
-    let settings = group.background_settings.unwrap_or_default();
-    let percent = settings.utilization_limit.min(100) * node.mailboxes.len() as u64;
-    node.services.background.set(settings.job_types, percent);
+    let limit_of = |group: ResourceGroup| {
+        let settings = group.background_settings.unwrap_or_default();
+        (settings.job_types, settings.utilization_limit.min(100) * node.mailboxes.len() as u64)
+    };
+    let pd = coordinator.pd()?;
+    let (task_types, percent) = limit_of(pd.resource_group("default").await.map_err(pd_error)?);
+    node.services.background.set(task_types, percent);
+    if node.config.api == ApiMode::V2 {
+        let groups = pd.keyspace_resource_groups("default").await.map_err(pd_error)?;
+        node.services.background.set_keyspaces(groups.into_iter().map(|(id, group)| (id, limit_of(group))));
+    }
     Ok(())
 }

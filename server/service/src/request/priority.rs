@@ -58,8 +58,7 @@ pub(crate) async fn wait_for_limit(limit: &BackgroundLimit, must_stop: impl Fn()
 impl crate::TikvService {
     /// Returns the limit for a request that is one of TiDB's background tasks.
     pub(crate) fn background_limit(&self, context: &Context) -> Option<Arc<BackgroundLimit>> {
-        let limit = &self.shared.background;
-        limit.applies_to(&context.request_source).then(|| limit.clone()).inspect(|_| count(&self.metrics.background))
+        self.shared.background.of(context).inspect(|_| count(&self.metrics.background))
     }
 }
 

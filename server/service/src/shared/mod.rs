@@ -1,6 +1,7 @@
 //! The state that the services of all cores share. It is atomic or published, so no request waits for another core.
 
 mod background_limit;
+mod background_limits;
 mod overload;
 
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 
 use crate::config::ServiceConfig;
 pub use background_limit::BackgroundLimit;
+pub use background_limits::BackgroundLimits;
 pub use overload::OverloadGauge;
 
 /// A node's gauges and limits for requests, and the settings that can change at run time.
@@ -23,8 +25,8 @@ pub struct ServiceResources {
     pub log_flush_interval: OnlineDuration,
     /// The load of the cores.
     pub overload: OverloadGauge,
-    /// The CPU limit for TiDB's background tasks.
-    pub background: Arc<BackgroundLimit>,
+    /// The CPU limits for TiDB's background tasks.
+    pub background: Arc<BackgroundLimits>,
     /// Whether a core holds a response that is too large for its quota.
     pub(crate) has_oversize_response: AtomicBool,
 }
