@@ -1,4 +1,4 @@
-//! A DAG request: a scan and a chain of executors.
+//! A DAG request: a scan and a chain of executors, and after an index lookup a second chain.
 
 use std::time::Duration;
 
@@ -6,9 +6,11 @@ use mvcc::txn::Pairs;
 use prost::Message;
 use proto::tipb::{self, ExecType};
 
+use crate::chain::{Chain, Summary};
 use crate::codec::key::INT_ROW_KEY_LEN;
-use crate::executors::{self, Batch, Executor, IndexScan, Scan, TableScan, required};
+use crate::executors::{Batch, IndexScan, Scan, TableScan, required};
 use crate::handler::{Handler, PointRanges, ScanMode};
+use crate::lookup::{IndexSide, Lookup, RowSide};
 use crate::output::Output;
 use crate::{Error, EvalContext, Flags, Result};
 
@@ -21,57 +23,56 @@ const PAGE_BYTES: usize = 8 << 20;
 /// An aggregation with more groups than this is not divided, because every part might return all of them.
 const DIVISIBLE_GROUPS_MAX: usize = 64;
 
-/// The work of one executor.
-#[derive(Clone, Copy, Default)]
-struct Summary {
-    rows: u64,
-    iterations: u64,
-}
-
-impl Summary {
-    fn record(&mut self, batch: &Batch<'_>) {
-        self.rows += batch.len() as u64;
-        self.iterations += 1;
-    }
-}
-
 pub(crate) struct Dag {
     scan: Box<dyn Scan>,
     mode: ScanMode,
+    /// The executors after the scan, up to the lookup if there is one.
     chain: Chain,
+    lookup: Option<Box<Lookup>>,
+    /// Whether `chain` has passed all its rows to the lookup.
+    has_ended_entries: bool,
+    output: Output,
     wants_summaries: bool,
     /// The plan ends with an aggregation, and the executors before it treat each row by itself.
     only_aggregates: bool,
 }
 
-/// The executors after the scan.
-struct Chain {
-    executors: Vec<Box<dyn Executor>>,
-    /// The scan's summary, and then one for each of `executors`.
-    summaries: Vec<Summary>,
-    output: Output,
-}
-
 impl Dag {
-    /// Builds the plan, and applies its settings to `cx`, which must have its time zone already.
-    pub(crate) fn new(request: &tipb::DagRequest, keyspace_len: usize, cx: &mut EvalContext) -> Result<Dag> {
+    /// Builds the plan, and applies its settings to `cx`, which must have its time zone already. A lookup reads rows
+    /// only if `lookup_start` is the start of the request's ranges.
+    pub(crate) fn new(
+        request: &tipb::DagRequest,
+        keyspace_len: usize,
+        lookup_start: Option<&[u8]>,
+        cx: &mut EvalContext,
+    ) -> Result<Dag> {
         configure(request, cx)?;
-        let Some((first, rest)) = request.executors.split_first().filter(|(_, rest)| rest.len() < EXECUTORS_MAX) else {
+        if !(1..=EXECUTORS_MAX).contains(&request.executors.len()) {
             return Err(Error::plan(format!("a plan needs a list of 1 to {EXECUTORS_MAX} executors")));
+        }
+        let (scanned, row_side) = RowSide::split(request)?;
+        let (first, rest) = (&scanned[0], &scanned[1..]);
+        let keeps_columns = |executor: &tipb::Executor| {
+            matches!(executor.tp(), ExecType::TypeSelection | ExecType::TypeLimit | ExecType::TypeTopN)
         };
-        let (scan, mode) = build_scan(first, keyspace_len)?;
+        let wants_handle = row_side.as_ref().is_some_and(RowSide::has_common_handle) && rest.iter().all(keeps_columns);
+        let (scan, mode, common_handle) = build_scan(first, keyspace_len, wants_handle)?;
         let mut schema = scan.schema().to_vec();
-        let executors =
-            rest.iter().map(|executor| executors::build(executor, &mut schema, cx)).collect::<Result<_>>()?;
-        let summaries = vec![Summary::default(); request.executors.len()];
-        let chain = Chain { executors, summaries, output: Output::new(request, &schema)? };
-        let only_aggregates = rest.split_last().is_some_and(|(last, before)| {
+        let (chain, mut lookup) = (Chain::new(rest, &mut schema, cx)?, None);
+        if let Some(row_side) = &row_side {
+            let index_side = IndexSide { schema: &schema, common_handle, start: lookup_start, keyspace_len };
+            let (built, row_schema) = Lookup::new(request, row_side, &index_side, cx)?;
+            (lookup, schema) = (Some(Box::new(built)), row_schema);
+        }
+        let only_aggregates = rest.split_last().filter(|_| lookup.is_none()).is_some_and(|(last, before)| {
             matches!(last.tp(), ExecType::TypeAggregation | ExecType::TypeStreamAgg)
                 && before
                     .iter()
                     .all(|executor| matches!(executor.tp(), ExecType::TypeSelection | ExecType::TypeProjection))
         });
-        Ok(Dag { scan, mode, chain, wants_summaries: request.collect_execution_summaries, only_aggregates })
+        let (output, wants_summaries) =
+            (Output::new(request, &request.output_offsets, &schema)?, request.collect_execution_summaries);
+        Ok(Dag { scan, mode, chain, lookup, has_ended_entries: false, output, wants_summaries, only_aggregates })
     }
 }
 
@@ -90,7 +91,12 @@ fn configure(request: &tipb::DagRequest, cx: &mut EvalContext) -> Result<()> {
     Ok(())
 }
 
-fn build_scan(executor: &tipb::Executor, keyspace_len: usize) -> Result<(Box<dyn Scan>, ScanMode)> {
+/// Also returns the position of an added column with the common handle, if the plan `wants_handle` and an index has one.
+fn build_scan(
+    executor: &tipb::Executor,
+    keyspace_len: usize,
+    wants_handle: bool,
+) -> Result<(Box<dyn Scan>, ScanMode, Option<usize>)> {
     match ExecType::try_from(executor.tp) {
         Ok(ExecType::TypeTableScan) => {
             let message = required(&executor.tbl_scan)?;
@@ -99,8 +105,8 @@ fn build_scan(executor: &tipb::Executor, keyspace_len: usize) -> Result<(Box<dyn
                 true => PointRanges::OfLength(keyspace_len + INT_ROW_KEY_LEN),
                 false => PointRanges::None,
             };
-            let mode = ScanMode { reverse: message.desc, key_only: scan.is_key_only(), points };
-            Ok((Box::new(scan), mode))
+            let (key_only, needs_commit_ts) = (scan.is_key_only(), scan.needs_commit_ts());
+            Ok((Box::new(scan), ScanMode { reverse: message.desc, key_only, needs_commit_ts, points }, None))
         }
         Ok(ExecType::TypeIndexScan) => {
             let message = required(&executor.idx_scan)?;
@@ -108,36 +114,11 @@ fn build_scan(executor: &tipb::Executor, keyspace_len: usize) -> Result<(Box<dyn
             // The prefix of an index is as long as a row key with an integer handle.
             let index_prefix_len = keyspace_len + INT_ROW_KEY_LEN;
             let points = if message.unique { PointRanges::LongerThan(index_prefix_len) } else { PointRanges::None };
-            let mode = ScanMode { reverse: message.desc, key_only: false, points };
-            Ok((Box::new(IndexScan::new(message, keyspace_len)?), mode))
+            let mut scan = IndexScan::new(message, keyspace_len)?;
+            let common_handle = wants_handle.then(|| scan.add_common_handle()).flatten();
+            Ok((Box::new(scan), ScanMode { reverse: message.desc, points, ..ScanMode::default() }, common_handle))
         }
         _ => Err(Error::plan("the first executor must be a table scan or an index scan")),
-    }
-}
-
-impl Chain {
-    /// Pushes a batch through the executors from the one at `first` on.
-    fn push(&mut self, cx: &mut EvalContext, first: usize, mut batch: Batch<'_>) -> Result<()> {
-        self.summaries[first].record(&batch);
-        for (executor, summary) in self.executors.iter_mut().zip(&mut self.summaries[1..]).skip(first) {
-            if batch.len() == 0 {
-                return Ok(());
-            }
-            cx.held_bytes = 0;
-            batch = executor.push(cx, batch)?;
-            summary.record(&batch);
-        }
-        if batch.len() == 0 { Ok(()) } else { self.output.push(cx, batch) }
-    }
-
-    fn finish(&mut self, cx: &mut EvalContext) -> Result<()> {
-        for index in 0..self.executors.len() {
-            let batch = self.executors[index].finish()?;
-            if batch.len() > 0 {
-                self.push(cx, index + 1, batch)?;
-            }
-        }
-        Ok(())
     }
 }
 
@@ -147,16 +128,13 @@ impl Handler for Dag {
     }
 
     fn rows_wanted(&self) -> usize {
-        // A limit bounds the number of scanned rows only if it directly follows the scan. A limit that is already
-        // reached ends the scan wherever it is in the chain.
-        let mut wanted = self.chain.executors.iter().map(|executor| executor.rows_wanted());
-        let first = wanted.next().unwrap_or(usize::MAX);
-        if wanted.any(|rows| rows == 0) { 0 } else { first }
+        let has_enough_rows = self.lookup.as_ref().is_some_and(|lookup| lookup.chain.rows_wanted() == 0);
+        if has_enough_rows { 0 } else { self.chain.rows_wanted() }
     }
 
     fn is_page_full(&self, rows: usize) -> bool {
-        let pending = self.chain.executors.iter().map(|executor| executor.pending_rows());
-        pending.sum::<usize>() + self.chain.output.rows >= rows || self.bytes() >= PAGE_BYTES
+        let in_lookup = self.lookup.as_ref().map_or(0, |lookup| lookup.pending_rows());
+        self.chain.pending_rows() + in_lookup + self.output.rows >= rows || self.bytes() >= PAGE_BYTES
     }
 
     fn is_divisible(&self) -> bool {
@@ -164,24 +142,60 @@ impl Handler for Dag {
     }
 
     fn bytes(&self) -> usize {
-        self.chain.output.bytes + self.chain.executors.iter().map(|executor| executor.bytes()).sum::<usize>()
+        self.output.bytes + self.chain.bytes() + self.lookup.as_ref().map_or(0, |lookup| lookup.bytes())
     }
 
     fn push(&mut self, cx: &mut EvalContext, pairs: &Pairs) -> Result<()> {
-        self.chain.push(cx, 0, Batch::scanned(&*self.scan, pairs))
+        let batch = Batch::scanned(&*self.scan, pairs);
+        match &mut self.lookup {
+            Some(lookup) => self.chain.push(cx, batch, &mut **lookup),
+            None => self.chain.push(cx, batch, &mut self.output),
+        }
+    }
+
+    fn lookup(&self) -> Option<&Lookup> {
+        self.lookup.as_deref()
+    }
+
+    fn lookup_mut(&mut self) -> Option<&mut Lookup> {
+        self.lookup.as_deref_mut()
+    }
+
+    fn end_entries(&mut self, cx: &mut EvalContext) -> Result<()> {
+        match &mut self.lookup {
+            Some(lookup) if !std::mem::replace(&mut self.has_ended_entries, true) => {
+                self.chain.finish(cx, &mut **lookup)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn push_rows(&mut self, cx: &mut EvalContext, rows: &Pairs) -> Result<()> {
+        self.lookup.as_mut().map_or(Ok(()), |lookup| lookup.push_rows(cx, rows, &mut self.output))
     }
 
     fn finish(&mut self, cx: &mut EvalContext, elapsed: Duration) -> Result<Vec<u8>> {
-        self.chain.finish(cx)?;
+        let (mut after_scan, mut intermediate_outputs) = (Vec::new(), Vec::new());
+        if let Some(lookup) = &mut self.lookup {
+            lookup.chain.finish(cx, &mut self.output)?;
+            // The table scan and the lookup have the same rows.
+            after_scan = [&lookup.chain.summaries[..1], &lookup.chain.summaries].concat();
+            let (encode_type, chunks) = (lookup.channel.encode_type.into(), std::mem::take(&mut lookup.channel.chunks));
+            intermediate_outputs.push(tipb::IntermediateOutput { encode_type, chunks });
+        } else {
+            self.chain.finish(cx, &mut self.output)?;
+        }
         let summary = |summary: &Summary| tipb::ExecutorExecutionSummary {
             time_processed_ns: Some(elapsed.as_nanos() as u64),
             num_produced_rows: Some(summary.rows),
             num_iterations: Some(summary.iterations),
         };
+        let summaries = self.chain.summaries.iter().chain(&after_scan).filter(|_| self.wants_summaries);
         let response = tipb::SelectResponse {
-            chunks: std::mem::take(&mut self.chain.output.chunks),
-            encode_type: self.chain.output.encode_type.into(),
-            execution_summaries: self.chain.summaries.iter().filter(|_| self.wants_summaries).map(summary).collect(),
+            chunks: std::mem::take(&mut self.output.chunks),
+            encode_type: self.output.encode_type.into(),
+            execution_summaries: summaries.map(summary).collect(),
+            intermediate_outputs,
             ..with_warnings(cx)
         };
         Ok(response.encode_to_vec())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mvcc::txn::Pairs;
 
+use crate::lookup::Lookup;
 use crate::{EvalContext, Result};
 
 /// Tells point ranges from prefix ranges. TiDB sends both as a range from a key to its successor. Such a range is a
@@ -38,6 +39,7 @@ impl PointRanges {
 pub(crate) struct ScanMode {
     pub(crate) reverse: bool,
     pub(crate) key_only: bool,
+    pub(crate) needs_commit_ts: bool,
     pub(crate) points: PointRanges,
 }
 
@@ -66,6 +68,25 @@ pub(crate) trait Handler: Send {
     fn bytes(&self) -> usize;
 
     fn push(&mut self, cx: &mut EvalContext, pairs: &Pairs) -> Result<()>;
+
+    /// Returns the plan's index lookup.
+    fn lookup(&self) -> Option<&Lookup> {
+        None
+    }
+
+    fn lookup_mut(&mut self) -> Option<&mut Lookup> {
+        None
+    }
+
+    /// Passes the entries that the executors before a lookup have held back to it. No pairs follow.
+    fn end_entries(&mut self, _cx: &mut EvalContext) -> Result<()> {
+        Ok(())
+    }
+
+    /// Consumes rows that the lookup has found.
+    fn push_rows(&mut self, _cx: &mut EvalContext, _rows: &Pairs) -> Result<()> {
+        Ok(())
+    }
 
     /// Returns the encoded response. It is called once. `elapsed` is the time since the task started.
     fn finish(&mut self, cx: &mut EvalContext, elapsed: Duration) -> Result<Vec<u8>>;

@@ -13,10 +13,12 @@
 //! | [`mod@column`] | The values of one column for a batch of rows |
 //! | `codec` | Datums, keys, rows, index values and chunks |
 //! | `expr`, `functions` | Expression trees, and the tables of scalar functions |
-//! | `executors`, `dag`, `parts` | The executors, the plan that chains them, and the joining of a divided plan's results |
+//! | `executors`, `chain`, `lookup` | The executors, a list of them, and the step from index entries to their rows |
+//! | `dag`, `page`, `parts` | A whole plan, the limits of its response, and the joining of a divided plan's results |
 //! | `analyze`, `checksum` | The other two types of request |
 
 mod analyze;
+mod chain;
 mod checksum;
 mod codec;
 pub mod column;
@@ -27,7 +29,9 @@ mod expr;
 mod functions;
 mod handler;
 mod interrupt;
+mod lookup;
 mod output;
+mod page;
 mod parts;
 mod task;
 pub mod types;
@@ -35,5 +39,6 @@ pub mod types;
 pub use error::{Error, Result, code};
 pub use functions::signatures;
 pub use interrupt::Interrupt;
+pub use lookup::FoundRow;
 pub use task::{ANALYZE, CHECKSUM, DAG, Task};
 pub use types::context::{EvalContext, Flags};

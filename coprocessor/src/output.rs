@@ -2,6 +2,7 @@
 
 use proto::tipb::{self, EncodeType};
 
+use crate::chain::Sink;
 use crate::codec::{chunk, datum};
 use crate::column::check_size;
 use crate::executors::Batch;
@@ -19,13 +20,13 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// `schema` has the types of the last executor's columns.
-    pub(crate) fn new(request: &tipb::DagRequest, schema: &[FieldType]) -> Result<Output> {
+    /// `offsets` select among the last executor's columns, whose types are in `schema`.
+    pub(crate) fn new(request: &tipb::DagRequest, offsets: &[u32], schema: &[FieldType]) -> Result<Output> {
         let column = |offset: &u32| match schema.get(*offset as usize) {
             Some(field) => Ok((*offset as usize, field.clone())),
             None => Err(Error::plan(format!("the output offset {offset} is not among the {} columns", schema.len()))),
         };
-        let columns = request.output_offsets.iter().map(column).collect::<Result<_>>()?;
+        let columns = offsets.iter().map(column).collect::<Result<_>>()?;
         let is_big_endian =
             request.chunk_memory_layout.is_some_and(|layout| layout.endian() == tipb::Endian::BigEndian);
         // The response names its encoding, and TiDB accepts datums whatever it asked for.
@@ -34,8 +35,15 @@ impl Output {
         Ok(Output { columns, encode_type, chunks: Vec::new(), rows: 0, bytes: 0 })
     }
 
-    pub(crate) fn push(&mut self, cx: &EvalContext, mut batch: Batch<'_>) -> Result<()> {
-        batch.load(cx, self.columns.iter().map(|(position, _)| *position))?;
+    /// Returns the positions of the output columns.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = usize> {
+        self.columns.iter().map(|(position, _)| *position)
+    }
+}
+
+impl Sink for Output {
+    fn push(&mut self, cx: &mut EvalContext, mut batch: Batch<'_>) -> Result<()> {
+        batch.load(cx, self.positions())?;
         let mut data = Vec::new();
         if self.encode_type == EncodeType::TypeChunk {
             for (position, field) in &self.columns {

@@ -12,7 +12,7 @@ use crate::{Error, Result};
 
 const SHORT_LEN_MAX: usize = 9;
 const VERSION: u8 = 0x7D;
-const PARTITION_ID: u8 = 0x7E;
+pub(crate) const PARTITION_ID: u8 = 0x7E;
 const COMMON_HANDLE: u8 = 0x7F;
 
 /// The parts of an index value.

@@ -2,8 +2,10 @@
 //!
 //! ```text
 //!  row     't' table "_r" handle
-//!  index   't' table "_i" index  datum... [handle]      the ids are 8 bytes that sort like their value
+//!  index   't' table "_i" index  datum... [0x7E partition] [handle]
 //! ```
+//!
+//! The ids are 8 bytes that sort like their value. Only the entries of a global index may name their partition.
 
 use super::datum::{decode_i64, take};
 use crate::{Error, Result};
@@ -68,6 +70,12 @@ impl<'a> TableKey<'a> {
             _ => Err(wrong_kind(key)),
         }
     }
+}
+
+/// Returns the start of the row keys of the table `table_id`, if `key` is in one of its indexes. Both have a keyspace.
+pub(crate) fn row_prefix_of_index(key: &[u8], keyspace_len: usize, table_id: i64) -> Option<Vec<u8>> {
+    let index = TableKey::parse(key.get(keyspace_len..)?, *b"_i").ok().filter(|index| index.table_id == table_id)?;
+    Some([&key[..key.len() - index.rest.len() - 1], b"r"].concat())
 }
 
 #[cold]

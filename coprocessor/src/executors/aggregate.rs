@@ -43,8 +43,8 @@ impl Aggregate {
         cx: &mut EvalContext,
         out: &mut Vec<Aggregate>,
     ) -> Result<()> {
-        let takes_rows =
-            matches!(function.agg_func_mode(), AggFunctionMode::CompleteMode | AggFunctionMode::Partial1Mode);
+        let mode = AggFunctionMode::try_from(function.agg_func_mode);
+        let takes_rows = matches!(mode, Ok(AggFunctionMode::CompleteMode | AggFunctionMode::Partial1Mode));
         if function.has_distinct || !takes_rows {
             return Err(Error::plan("only the first phase of an aggregate without DISTINCT is supported"));
         }

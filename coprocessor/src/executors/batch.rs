@@ -35,6 +35,16 @@ impl<'a> Batch<'a> {
         Batch { len, columns: columns.into_iter().map(Some).collect(), source: None }
     }
 
+    /// Returns the batch without its pairs. Only the columns that are loaded can then be used.
+    pub(crate) fn into_loaded(self) -> Batch<'static> {
+        Batch { len: self.len, columns: self.columns, source: None }
+    }
+
+    /// Returns the approximate memory of the loaded columns.
+    pub(crate) fn loaded_bytes(&self) -> usize {
+        self.columns.iter().flatten().map(|column| column.data_len() + self.len * CELL_BYTES).sum()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.len
     }

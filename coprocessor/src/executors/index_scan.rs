@@ -3,22 +3,20 @@
 use mvcc::txn::Pairs;
 use proto::tipb;
 
-use super::{PHYSICAL_TABLE_ID_COLUMN, Scan, scan_schema};
+use super::{HANDLE_COLUMN, PARTITION_ID_COLUMN, PHYSICAL_TABLE_ID_COLUMN, Scan, scan_schema, unsupported_column};
 use crate::codec::datum;
-use crate::codec::index::IndexValue;
+use crate::codec::index::{IndexValue, PARTITION_ID};
 use crate::codec::key::{KeyBuffer, TableKey};
 use crate::codec::row::{self, Cell};
 use crate::column::{Column, Value, check_size};
-use crate::types::{EvalType, FieldType, TimeZone};
+use crate::types::{EvalType, FieldType, SqlType, TimeZone};
 use crate::{Error, Result};
-
-/// The id under which older versions of TiDB ask for the partition id.
-const PARTITION_ID_COLUMN: i64 = -2;
 
 /// A count of restored trailing spaces from this number on is corrupt: no index key is that long.
 const SPACES_MAX: i64 = 1 << 16;
 
-/// The columns are the index's own, then the handle if it is wanted, then the table id if it is wanted.
+/// The columns are the index's own, then the handle if it is wanted, then the table id if it is wanted. A lookup may add
+/// a last one with the bytes of the common handle.
 pub(crate) struct IndexScan {
     schema: Vec<FieldType>,
     ids: Vec<i64>,
@@ -36,6 +34,9 @@ impl IndexScan {
         let ids: Vec<i64> = scan.columns.iter().map(|column| column.column_id).collect();
         let is_table_id = |id: &&i64| matches!(**id, PHYSICAL_TABLE_ID_COLUMN | PARTITION_ID_COLUMN);
         let handle_end = ids.len() - ids.iter().rev().take_while(is_table_id).count();
+        if let Some(id) = ids[..handle_end].iter().find(|id| **id < HANDLE_COLUMN) {
+            return Err(unsupported_column(*id, "this place of an index scan"));
+        }
         let has_int_handle = scan.columns[..handle_end].last().is_some_and(|column| column.pk_handle);
         let handle_columns = if has_int_handle { 1 } else { scan.primary_column_ids.len() };
         let Some(index_columns) = handle_end.checked_sub(handle_columns) else {
@@ -46,6 +47,20 @@ impl IndexScan {
             return Err(Error::plan("a handle or a table id must be an integer"));
         }
         Ok(IndexScan { schema, ids, index_columns, handle_end, has_int_handle, keyspace_len })
+    }
+
+    /// Adds a column with the bytes of the common handle, and returns its position. `None` if the scan has no such handle.
+    pub(crate) fn add_common_handle(&mut self) -> Option<usize> {
+        (!self.has_int_handle && self.index_columns < self.handle_end).then(|| {
+            self.schema.push(FieldType::new(SqlType::VarChar));
+            self.ids.len()
+        })
+    }
+
+    /// Returns the partition id and the handle that follow the index's columns in a key.
+    fn key_suffix<'a>(&self, mut datums: &'a [u8]) -> Result<(Option<i64>, &'a [u8])> {
+        (0..self.index_columns).try_for_each(|_| datum::split(&mut datums).map(drop))?;
+        Ok((take_partition_id(&mut datums)?, datums))
     }
 
     /// Appends one entry's values at the ascending `positions` to `columns`.
@@ -61,7 +76,12 @@ impl IndexScan {
         let (mut datums, mut next) = (key.rest, 0);
         for (position, column) in positions.iter().copied().zip(columns) {
             if position >= self.handle_end {
-                column.push(Value::Int(value.partition_id.unwrap_or(key.table_id)));
+                column.push(match (position == self.ids.len(), value.common_handle, value.partition_id) {
+                    (true, Some(handle), _) => Value::String(handle),
+                    (true, None, _) => Value::String(self.key_suffix(key.rest)?.1),
+                    (false, _, Some(id)) => Value::Int(id),
+                    (false, _, None) => Value::Int(self.key_suffix(key.rest)?.0.unwrap_or(key.table_id)),
+                });
                 continue;
             }
             let is_int_handle = self.has_int_handle && position == self.index_columns;
@@ -72,6 +92,7 @@ impl IndexScan {
             let mut datum = &[][..];
             while next <= position {
                 if next == self.index_columns {
+                    take_partition_id(&mut datums)?;
                     datums = value.common_handle.unwrap_or(datums);
                 }
                 (datum, next) = (datum::split(&mut datums)?, next + 1);
@@ -112,6 +133,14 @@ impl IndexScan {
         }
         Ok(())
     }
+}
+
+/// Consumes the partition id that the key of a global index may have before its handle. No datum has that flag.
+#[inline]
+fn take_partition_id(rest: &mut &[u8]) -> Result<Option<i64>> {
+    let [PARTITION_ID, after @ ..] = *rest else { return Ok(None) };
+    *rest = after;
+    datum::decode_i64(rest).map(Some)
 }
 
 impl Scan for IndexScan {

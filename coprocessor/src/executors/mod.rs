@@ -22,14 +22,20 @@ use crate::expr::Expr;
 use crate::types::{FieldType, TimeZone};
 use crate::{Error, EvalContext, Result};
 
+/// The id of the column that holds the row's integer handle. Columns with lower ids are special too.
+const HANDLE_COLUMN: i64 = -1;
+/// The id under which older versions of TiDB ask for the partition id.
+const PARTITION_ID_COLUMN: i64 = -2;
 /// The id of the column that holds the id of the row's table or partition.
 const PHYSICAL_TABLE_ID_COLUMN: i64 = -3;
+/// The id of the column that holds the row's commit timestamp.
+const COMMIT_TS_COLUMN: i64 = -5;
 
 /// The most columns of a scan or of a common handle. A table has at most 4,096.
 pub(crate) const COLUMNS_MAX: usize = 8192;
 
 /// The first executor, which decodes columns from scanned pairs.
-pub(crate) trait Scan: Send {
+pub(crate) trait Scan: Send + Sync {
     /// Returns the types of the columns.
     fn schema(&self) -> &[FieldType];
 
@@ -74,7 +80,12 @@ pub(crate) fn build(
         Ok(ExecType::TypeProjection) => {
             Box::new(projection::Projection::new(required(&executor.projection)?, schema, cx)?)
         }
-        Ok(ExecType::TypeLimit) => Box::new(limit::Limit::new(required(&executor.limit)?, schema, cx)?),
+        Ok(ExecType::TypeLimit) => match required(&executor.limit)? {
+            limit if limit.partition_by.is_empty() && !limit.truncate_key_expr.is_empty() => {
+                Box::new(limit::LimitWithTies::new(limit, schema, cx)?)
+            }
+            limit => Box::new(limit::Limit::new(limit, schema, cx)?),
+        },
         Ok(ExecType::TypeTopN) => Box::new(top_n::TopN::new(required(&executor.top_n)?, schema, cx)?),
         Ok(tp @ (ExecType::TypeAggregation | ExecType::TypeStreamAgg)) => {
             let is_sorted = tp == ExecType::TypeStreamAgg;
@@ -88,6 +99,11 @@ pub(crate) fn build(
 /// Returns the message that a plan's type field selects.
 pub(crate) fn required<T>(message: &Option<T>) -> Result<&T> {
     message.as_ref().ok_or_else(|| Error::plan("the plan lacks the message that its type requires"))
+}
+
+/// Returns the error for a special column that a scan cannot fill. No row has it, so it would read as NULL.
+fn unsupported_column(id: i64, scan: &str) -> Error {
+    Error::plan(format!("the special column {id} is not supported in {scan}"))
 }
 
 /// Returns the types of a scan's columns.

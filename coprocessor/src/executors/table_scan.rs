@@ -4,7 +4,10 @@ use bytes::Bytes;
 use mvcc::txn::Pairs;
 use proto::tipb;
 
-use super::{PHYSICAL_TABLE_ID_COLUMN, Scan, scan_schema};
+use super::{
+    COMMIT_TS_COLUMN, HANDLE_COLUMN, PARTITION_ID_COLUMN, PHYSICAL_TABLE_ID_COLUMN, Scan, scan_schema,
+    unsupported_column,
+};
 use crate::codec::datum;
 use crate::codec::key::{KeyBuffer, TableKey};
 use crate::codec::row::{self, Cell};
@@ -16,6 +19,7 @@ use crate::{Error, Result};
 enum Source {
     IntHandle,
     TableId,
+    CommitTs,
     /// In the row's value. If the value lacks the column, it is read from the common handle at `handle_position`, or
     /// else from the `default` datum.
     Row {
@@ -37,7 +41,9 @@ impl TableScan {
         let schema = scan_schema(columns, primary_column_ids)?;
         let source = |(column, field): (&tipb::ColumnInfo, &FieldType)| {
             let source = match column.column_id {
-                PHYSICAL_TABLE_ID_COLUMN => Source::TableId,
+                PHYSICAL_TABLE_ID_COLUMN | PARTITION_ID_COLUMN => Source::TableId,
+                COMMIT_TS_COLUMN => Source::CommitTs,
+                id if id < HANDLE_COLUMN => return Err(unsupported_column(id, "a table scan")),
                 _ if column.pk_handle => Source::IntHandle,
                 id => {
                     let handle_position = primary_column_ids.iter().position(|primary| *primary == id);
@@ -46,16 +52,21 @@ impl TableScan {
             };
             match field.tp.eval_type() {
                 EvalType::Int => Ok(source),
-                _ => Err(Error::plan("a handle or a table id must be an integer")),
+                _ => Err(Error::plan("a handle, a table id or a commit timestamp must be an integer")),
             }
         };
         let sources = columns.iter().zip(&schema).map(source).collect::<Result<_>>()?;
         Ok(TableScan { schema, sources, keyspace_len })
     }
 
-    /// Returns whether all columns come from the key.
+    /// Returns whether no column comes from the row's value.
     pub(crate) fn is_key_only(&self) -> bool {
         !self.sources.iter().any(|source| matches!(source, Source::Row { .. }))
+    }
+
+    /// Returns whether the pairs must have their commit timestamps.
+    pub(crate) fn needs_commit_ts(&self) -> bool {
+        self.sources.iter().any(|source| matches!(source, Source::CommitTs))
     }
 
     #[inline(never)]
@@ -67,6 +78,10 @@ impl TableScan {
                 let mut key = TableKey::row(keys.decode(pairs.key(*row as usize))?)?;
                 column.push(Value::Int(match self.sources[position] {
                     Source::TableId => key.table_id,
+                    Source::CommitTs => {
+                        let commit_ts = pairs.commit_ts(*row as usize);
+                        commit_ts.ok_or_else(|| unsupported_column(COMMIT_TS_COLUMN, "ANALYZE"))?.0.cast_signed()
+                    }
                     _ => datum::decode_i64(&mut key.rest)?,
                 }));
             }

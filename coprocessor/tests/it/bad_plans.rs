@@ -37,6 +37,8 @@ fn malformed_plans_are_refused() {
         (dag(vec![index_scan(&[column(2, INT)], &[1, 2], false)], 1), "fewer columns than its handle"),
         (DagRequest { output_offsets: vec![1], ..valid() }, "output offset 1"),
         (DagRequest { time_zone_name: "Nowhere/Town".into(), ..valid() }, "Nowhere/Town"),
+        (DagRequest { start_ts_fallback: 5, ..valid() }, "start_ts_fallback is not supported"),
+        (aggregating(Expr { agg_func_mode: 99, ..aggregate(ExprType::Count, INT, &[]) }), "only the first phase"),
         (projecting(input(2)), "column 2 is not among"),
         (projecting(input(-1)), "column -1 is not among"),
         (projecting(Expr { sig: 99_999, ..call(Sig::Pi, INT, &[]) }), "99999 is not supported"),

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::TimeStamp;
 use super::span::Sink;
 use crate::ReadError;
 
@@ -11,6 +12,8 @@ pub struct Pairs {
     data: Vec<u8>,
     /// The offsets of each pair's key, value and end.
     offsets: Vec<[usize; 3]>,
+    /// Empty unless the reader asks for them.
+    commit_timestamps: Vec<TimeStamp>,
 }
 
 impl Pairs {
@@ -21,6 +24,16 @@ impl Pairs {
         self.data.extend_from_slice(encoded_key);
         self.data.extend_from_slice(value);
         self.offsets.push([start, start + encoded_key.len(), self.data.len()]);
+    }
+
+    /// Sets the commit timestamp of the first pair that has none.
+    pub fn push_commit_ts(&mut self, commit_ts: TimeStamp) {
+        self.commit_timestamps.push(commit_ts);
+    }
+
+    /// Returns the commit timestamp of a pair, if it has one.
+    pub fn commit_ts(&self, index: usize) -> Option<TimeStamp> {
+        self.commit_timestamps.get(index).copied()
     }
 
     /// Returns the encoded key of a pair.
@@ -59,6 +72,7 @@ impl Pairs {
         if let Some([start, ..]) = self.offsets.get(len) {
             self.data.truncate(*start);
             self.offsets.truncate(len);
+            self.commit_timestamps.truncate(len);
         }
     }
 

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::pairs::Pairs;
 use super::read::LockAction;
 use super::span::{Span, SpanLimit};
-use super::{Isolation, KeyLocks, LockKind, ReadOptions, Reader, Stats, TxnError, find, key};
+use super::{Isolation, KeyLocks, LockKind, ReadOptions, Reader, Stats, TimeStamp, TxnError, find, key};
 use crate::runs::RunUsage;
 use crate::{Cf, Cursor, Cursors, ReadView};
 
@@ -37,6 +37,7 @@ pub struct RangeScan {
     options: ReadOptions,
     reverse: bool,
     key_only: bool,
+    needs_commit_ts: bool,
     is_latest: bool,
     stats: Stats,
     work: u64,
@@ -52,7 +53,14 @@ impl RangeScan {
         }
         let is_latest = options.isolation == Isolation::Snapshot;
         let (stats, run_usage) = Default::default();
-        RangeScan { ranges: ranges.into(), options, reverse, key_only, is_latest, stats, work: 0, run_usage }
+        let (ranges, needs_commit_ts) = (ranges.into(), false);
+        RangeScan { ranges, options, reverse, key_only, needs_commit_ts, is_latest, stats, work: 0, run_usage }
+    }
+
+    /// Makes the scan report the commit timestamp of each pair, at the cost of a seek for each.
+    #[must_use]
+    pub fn with_commit_ts(self) -> RangeScan {
+        RangeScan { needs_commit_ts: true, options: self.options.needing_commit_ts(), ..self }
     }
 
     /// Appends the next visible pairs to `out`: about `rows` of them, from about `entries` engine entries. Every call
@@ -104,6 +112,9 @@ impl RangeScan {
         self.is_latest &= found.valid_from.is_some();
         if let Some(value) = found.value {
             out.push(&key::encode(&range.start), if self.key_only { &[] } else { &value });
+            if self.needs_commit_ts {
+                out.push_commit_ts(found.commit_ts);
+            }
         }
         self.ranges.pop_front();
         Ok(())
@@ -137,6 +148,13 @@ impl RangeScan {
                 (last, open) = (Some(cut.into()), Cursors::default());
             }
             out.overlay(first, changes, self.reverse);
+        }
+        if self.needs_commit_ts {
+            for row in first..out.len() {
+                let (found, _) = reader.versions(out.key(row))?.newest_data(self.options.ts)?;
+                // Only GC can have removed the record, and the caller then rejects the read.
+                out.push_commit_ts(found.map_or(TimeStamp::ZERO, |(commit_ts, _)| commit_ts));
+            }
         }
         let has_rest = match last.map(|last| key::decode(&last)).transpose()? {
             None => false,
@@ -209,7 +227,8 @@ impl RangeScan {
             }
             _ => self.ranges.split_off(self.ranges.len() / 2).into(),
         };
-        Ok(Some(RangeScan::new(rest, self.options.clone(), false, self.key_only)))
+        let rest = RangeScan::new(rest, self.options.clone(), false, self.key_only);
+        Ok(Some(RangeScan { needs_commit_ts: self.needs_commit_ts, ..rest }))
     }
 
     /// Returns the user key that divides the scanned keys from the remaining ones, or `None` if the scan is complete.

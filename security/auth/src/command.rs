@@ -55,6 +55,10 @@ const TASK_RANGES: u32 = 4;
 const OUTCOME_START_TS: u32 = 1;
 const OUTCOME_COMMIT_TS: u32 = 2;
 
+const KEYSPACE_LEN: usize = 4;
+/// The length of `t`, a table's id, and `_r` or `_i`.
+const TABLE_PREFIX_LEN: usize = 11;
+
 /// The rule of a region command: its effect, and the numbers of the fields that matter.
 #[derive(Debug)]
 pub struct Command(pub(crate) Effect, pub(crate) &'static [(u32, Field)]);
@@ -65,7 +69,7 @@ pub struct Admission {
     /// PD must have allocated this timestamp.
     pub timestamp: u64,
     /// The command finishes other transactions, and the node must not take the client's word on their state or leave
-    /// the choice of keys to the handler.
+    /// the choice of keys to the handler. Or it scans an index, and must not look up the entries' rows.
     pub needs_supervision: bool,
 }
 
@@ -73,6 +77,8 @@ pub struct Admission {
 #[derive(Default)]
 struct Found {
     is_outside: bool,
+    /// A range of the coprocessor starts in an index, and the rows of its table are outside.
+    lacks_rows: bool,
     has_keys: bool,
     names_cf: bool,
     timestamp: u64,
@@ -105,7 +111,11 @@ impl Command {
             Ok(found)
         };
         let (found, needs_supervision) = match self.0 {
-            Effect::Read | Effect::ScanLocks => (within(&rights.read, Denial::Read)?, false),
+            Effect::Read | Effect::ScanLocks => {
+                let found = within(&rights.read, Denial::Read)?;
+                let lacks_rows = found.lacks_rows;
+                (found, lacks_rows)
+            }
             Effect::Write | Effect::Cleanup => (within(&rights.write, Denial::Write)?, false),
             Effect::Split => match within(&rights.write, Denial::Write)? {
                 found if found.has_keys => (found, false),
@@ -133,9 +143,11 @@ impl Command {
         let (mut found, mut key, mut start, mut end) = (Found::default(), &[][..], &[][..], &[][..]);
         // The ranges may precede the field that gives their direction.
         let (mut is_reverse, mut leaves_forward, mut leaves_reversed) = (false, false, false);
+        let (may_look_up, mut lacks_rows) = (has(|field| matches!(field, Field::Tasks)), false);
         let mut add_range = |start: &[u8], end: &[u8]| {
             leaves_forward |= !spans.covers(start, end);
             leaves_reversed |= !spans.covers(end, start);
+            lacks_rows |= may_look_up && lacks_rows_of_index(spans, start);
         };
         for field in Fields::new(request) {
             let (number, value) = field?;
@@ -180,8 +192,23 @@ impl Command {
         }
         found.is_outside |= if is_reverse { leaves_reversed } else { leaves_forward };
         found.is_outside |= has(|field| matches!(field, Field::Key)) && !spans.contains(key);
-        Ok(found)
+        Ok(Found { lacks_rows, ..found })
     }
+}
+
+/// Returns whether `key` is in one of TiDB's indexes, with or without a keyspace, and `spans` lack a row of its table.
+fn lacks_rows_of_index(spans: &Spans, key: &[u8]) -> bool {
+    [0, KEYSPACE_LEN].into_iter().any(|at| {
+        let Some(prefix @ [.., b'_', b'i']) = key.get(..at + TABLE_PREFIX_LEN).filter(|key| key[at] == b't') else {
+            return false;
+        };
+        let [start, end] = [b'r', b's'].map(|last| {
+            let mut bound = [last; KEYSPACE_LEN + TABLE_PREFIX_LEN];
+            bound[..prefix.len() - 1].copy_from_slice(&prefix[..prefix.len() - 1]);
+            bound
+        });
+        !spans.covers(&start[..prefix.len()], &end[..prefix.len()])
+    })
 }
 
 /// Returns the value of a singular bytes field.
@@ -253,6 +280,29 @@ mod tests {
 
         let get = kv::RawGetRequest { key: "b".into(), cf: "lock".into(), ..Default::default() };
         assert_eq!(check("RawGet", get), Err(Denial::ColumnFamily));
+    }
+
+    #[test]
+    fn an_index_without_its_rows_needs_supervision() {
+        let Some(Rule::Command(command)) = table::method("tikvpb.Tikv", "Coprocessor") else { panic!("a command") };
+        for table in ["t12345678", "x123t12345678"] {
+            let key = |rest: &str| format!("{table}{rest}");
+            let ranges = vec![cop::KeyRange { start: key("_i1").into(), end: key("_i2").into() }];
+            let tasks = vec![cop::StoreBatchTask { ranges: ranges.clone(), ..Default::default() }];
+            let requests =
+                [cop::Request { ranges, ..Default::default() }, cop::Request { tasks, ..Default::default() }];
+            for (granted, is_supervised) in [(["_i", "_i"], true), (["_i", "_r1"], true), (["_i", "_r"], false)] {
+                let grants =
+                    granted.map(|rest| Grant { access: Access::Read, keyspace: None, prefix: key(rest).into() });
+                let roles = [("role".into(), grants.to_vec())].into();
+                let policy = Policy { version: 1, users: [("ann".into(), ["role".into()].into())].into(), roles };
+                let rights = Rights::resolve("ann", &Settings::default(), Some(&policy));
+                for request in &requests {
+                    let admission = command.check(&rights, true, &request.encode_to_vec()).expect("a granted range");
+                    assert_eq!(admission.needs_supervision, is_supervised, "{table} {granted:?}");
+                }
+            }
+        }
     }
 
     #[test]

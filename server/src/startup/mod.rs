@@ -259,6 +259,7 @@ async fn start_shards(
     // loss, unless it had migrated to another shard.
     let lost = all_lost.into_iter().filter(|(region, _)| region_map.placement(*region).is_none());
     merge_tombstones(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
+    shared.resources.region_directory.publish(region_map.directory());
     coordinator.regions.init(region_map, all_tombstones);
     send_to_cores(node, || ToCore::Serve { erase: erase.clone(), routes: routes.clone() }).await?;
     for _ in &node.to_cores {

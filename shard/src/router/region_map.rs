@@ -15,6 +15,7 @@ use base::{PeerId, RegionId, ShardId};
 use bytes::Bytes;
 use proto::metapb;
 
+use crate::shared::region_directory::RegionRanges;
 use crate::types::{RangeIndex, Tombstones};
 
 /// The location and range of a region on this node.
@@ -106,6 +107,8 @@ struct IncomingSnapshot {
 pub struct RegionMap {
     regions: BTreeMap<RegionId, Placement>,
     ranges: RangeIndex<(RegionId, Bytes, Bytes)>,
+    /// The same ranges, in the form that other cores get.
+    directory: RegionRanges,
     migrations: BTreeMap<RegionId, MigrationTicket>,
     snapshots: BTreeMap<RegionId, IncomingSnapshot>,
     /// Regions whose peer was destroyed at the target before their migration finished.
@@ -130,6 +133,7 @@ impl RegionMap {
         let mut map = RegionMap {
             regions: BTreeMap::new(),
             ranges: RangeIndex::default(),
+            directory: RegionRanges::default(),
             migrations: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             destroyed: BTreeSet::new(),
@@ -160,6 +164,11 @@ impl RegionMap {
         self.regions.iter().map(|(region, placement)| (*region, placement.shard))
     }
 
+    /// Returns a copy of the regions' ranges, in constant time.
+    pub fn directory(&self) -> RegionRanges {
+        self.directory.clone()
+    }
+
     /// Returns all regions with their versions.
     pub fn versions(&self) -> impl Iterator<Item = (RegionId, u64)> + '_ {
         self.regions.iter().map(|(region, placement)| (*region, placement.version))
@@ -180,9 +189,11 @@ impl RegionMap {
     fn set(&mut self, region: RegionId, placement: Option<Placement>) {
         if let Some(old) = self.regions.remove(&region) {
             self.ranges.remove(region, &old.start);
+            self.directory.remove(region, old.start);
         }
         if let Some(placement) = placement {
             self.ranges.insert((region, placement.start.clone(), placement.end.clone()));
+            self.directory.insert(region, placement.start.clone(), placement.end.clone());
             self.regions.insert(region, placement);
         }
     }

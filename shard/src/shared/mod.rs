@@ -8,6 +8,7 @@ pub(crate) mod gap_switch;
 pub(crate) mod gc_backlog;
 pub(crate) mod log_budget;
 pub(crate) mod peer_registry;
+pub(crate) mod region_directory;
 pub(crate) mod removed_stores;
 pub(crate) mod resources;
 pub(crate) mod version_gate;

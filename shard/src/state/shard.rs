@@ -430,6 +430,11 @@ impl Shard {
         self.peers.borrow().get(&region).is_some_and(|peer| peer.is_leader())
     }
 
+    /// Returns the epoch of `region` if the local peer is its leader.
+    pub fn epoch_as_leader(&self, region: RegionId) -> Option<metapb::RegionEpoch> {
+        self.peers.borrow().get(&region).filter(|peer| peer.is_leader())?.meta.region.region_epoch
+    }
+
     /// Returns the number of regions on this shard.
     pub fn regions(&self) -> usize {
         self.peers.borrow().len()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use base::UnixTime;
-use coprocessor::{ANALYZE, CHECKSUM, DAG, Task};
+use coprocessor::{ANALYZE, CHECKSUM, DAG, FoundRow, Task};
 use mvcc::raw::Step;
 use mvcc::txn::{ReadOptions, TimeStamp};
 use prost::Message;
@@ -32,7 +32,14 @@ pub(crate) fn run(bytes: &[u8]) -> bool {
     let store: Store = pairs.into_iter().map(|pair| (pair.key.into(), pair.value.into())).collect();
     let options = ReadOptions { ts: TimeStamp(10), ..ReadOptions::default() };
     let Ok(mut task) = Task::new(&request, options, UnixTime(1 << 60), 1) else { return false };
-    while task.step(&store, 3).expect("the store is readable") == Step::More {}
+    loop {
+        while task.step(&store, 3).expect("the store is readable") == Step::More {}
+        let found = |key| store.value(key).map(|value| FoundRow { value, commit_ts: TimeStamp(2) });
+        match task.keys_to_look_up() {
+            [] => break,
+            keys => task.supply_rows(keys.iter().map(found).collect()),
+        }
+    }
     let response = task.finish(Duration::ZERO);
     let has_error = || tipb::SelectResponse::decode(response.data).expect("a valid response").error.is_some();
     response.other_error.is_empty() && !(request.tp == DAG && has_error())
@@ -134,6 +141,23 @@ fn index_requests() -> [Request; 2] {
     [request(DAG, &dag(vec![scan], 3)), request(ANALYZE, &analyze)]
 }
 
+/// Returns plans over an index that may name partitions in its keys: ties, limited scans, and lookups by both handles.
+fn lookup_requests(columns: &[ColumnInfo]) -> [Request; 5] {
+    let entries = || index_scan(&[column(2, INT), handle_column(), column(-3, INT)], &[], false);
+    let rows = || table_scan(&[columns, &[column(-5, INT)]].concat(), &[], false);
+    let ties = || limit_with_ties(1, vec![input(0)]);
+    let filter = selection(vec![call(Sig::InInt, INT, &[input(1), input(0), constant(Int(-2))])]);
+    let sorted =
+        vec![index_scan(&[column(2, INT), column(1, INT)], &[1], false), top_n(2, vec![by(input(0), true)], vec![])];
+    [
+        Request { max_keys_read: 2, ..index_request(&dag(vec![entries(), ties()], 3)) },
+        Request { paging_size_bytes: 60, ..index_request(&lookup(vec![entries()], 1, vec![rows()], 12)) },
+        index_request(&lookup(vec![entries(), ties()], 1, vec![rows(), filter, limit(2, Vec::new())], 12)),
+        index_request(&lookup(sorted, 1, vec![table_scan(&[column(1, INT), column(2, INT)], &[1], false)], 2)),
+        Request { ranges: vec![handles(0, 9)], ..request(DAG, &dag(vec![rows()], 12)) },
+    ]
+}
+
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let seed = |request: Request, pairs: &[Pair]| {
         let pair =
@@ -146,5 +170,10 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
         [&b"\0\x7d\x01\x7f\0\x09"[..], &Int(1).key_datum(), b"\x7e", &ordered(9), &row_v2(&[(2, Int(1))], false)];
     let entries = [(index_key(&[Cell::text("a")]), options.concat()), (index_key(&[Null, Int(2)]), b"0".to_vec())];
     let of_table = table_requests(&columns).into_iter().map(|request| seed(request, &rows));
-    of_table.chain(index_requests().map(|request| seed(request, &entries))).collect()
+    let global =
+        |value, handle| [index_key(&[Int(value)]), vec![0x7e], ordered(9).into(), Int(handle).key_datum()].concat();
+    let indexed = [(1, 0), (1, 1), (2, 2), (3, 8)].map(|(value, handle)| (global(value, handle), b"0".to_vec()));
+    let with_rows = [&indexed[..], &rows, &[(common_key(&[Int(2)]), row_v2(&[(2, Int(2))], false))]].concat();
+    let of_lookups = lookup_requests(&columns).map(|request| seed(request, &with_rows));
+    of_table.chain(index_requests().map(|request| seed(request, &entries))).chain(of_lookups).collect()
 }

@@ -4,7 +4,7 @@ use prost::Message;
 use proto::coprocessor::{KeyRange, Request};
 use proto::tipb::{self, ColumnInfo, ExecType, Executor, Expr, ExprType, FieldType, ScalarFuncSig};
 
-use crate::{Cell, ordered};
+use crate::{Cell, TABLE, index_key, ordered};
 
 /// The type code of BIGINT.
 pub const INT: i32 = 8;
@@ -94,7 +94,13 @@ pub fn by(expr: Expr, desc: bool) -> tipb::ByItem {
 
 /// Returns a limit.
 pub fn limit(limit: u64, partition_by: Vec<tipb::ByItem>) -> Executor {
-    Executor { limit: Some(tipb::Limit { limit, partition_by }), ..executor(ExecType::TypeLimit) }
+    Executor { limit: Some(tipb::Limit { limit, partition_by, ..Default::default() }), ..executor(ExecType::TypeLimit) }
+}
+
+/// Returns a limit that also keeps the rows that tie with its last one in `truncate_key_expr`.
+pub fn limit_with_ties(limit: u64, truncate_key_expr: Vec<Expr>) -> Executor {
+    let limit = tipb::Limit { limit, truncate_key_expr, ..Default::default() };
+    Executor { limit: Some(limit), ..executor(ExecType::TypeLimit) }
 }
 
 /// Returns a TopN.
@@ -111,6 +117,24 @@ pub fn aggregation(agg_func: Vec<Expr>, group_by: Vec<Expr>, streamed: bool) -> 
 /// Returns a SELECT of the first `width` columns of the last executor, as datums.
 pub fn dag(executors: Vec<Executor>, width: u32) -> tipb::DagRequest {
     tipb::DagRequest { executors, output_offsets: (0..width).collect(), flags: SELECT, ..Default::default() }
+}
+
+/// Returns a SELECT that looks up the rows of the entries that `index_side` outputs, and passes them to `row_side`, which
+/// starts with a table scan. The channel has the first `handle + 1` columns of an entry, of which the last is the handle.
+pub fn lookup(mut index_side: Vec<Executor>, handle: u32, mut row_side: Vec<Executor>, width: u32) -> tipb::DagRequest {
+    let executor_idx = index_side.len() as u32 + 1;
+    index_side.last_mut().expect("an index scan").parent_idx = executor_idx;
+    row_side[0].tbl_scan.as_mut().expect("a table scan").table_id = TABLE;
+    let index_lookup = Some(tipb::IndexLookUp { index_handle_offsets: vec![handle], keep_order: false });
+    row_side.insert(1, Executor { index_lookup, ..executor(ExecType::TypeIndexLookUp) });
+    let channel = tipb::IntermediateOutputChannel { executor_idx, output_offsets: (0..=handle).collect() };
+    tipb::DagRequest { intermediate_output_channels: vec![channel], ..dag([index_side, row_side].concat(), width) }
+}
+
+/// Returns a DAG request over the whole index.
+pub fn index_request(plan: &tipb::DagRequest) -> Request {
+    let range = KeyRange { start: index_key(&[]).into(), end: [index_key(&[]), vec![0xff]].concat().into() };
+    Request { ranges: vec![range], ..request(103, plan) }
 }
 
 /// Returns a request of the type `tp` over all keys.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mvcc::txn::{SHORT_VALUE_BYTES_MAX, TimeStamp, WriteKind, WriteRecord, key};
+use mvcc::txn::{ReadOptions, Reader, SHORT_VALUE_BYTES_MAX, TimeStamp, WriteKind, WriteRecord, key};
 use mvcc::{Cf, Cursor, ReadError, ReadView};
 
 /// Pairs that were committed at timestamp 2.
@@ -23,6 +23,14 @@ impl FromIterator<(Vec<u8>, Vec<u8>)> for Store {
             store.0[Cf::Write.index()].insert(key::versioned(&encoded, TimeStamp(2)), record.encode());
         }
         store
+    }
+}
+
+impl Store {
+    /// Returns the value of a user key.
+    pub fn value(&self, name: &Bytes) -> Option<Bytes> {
+        let options = ReadOptions { ts: TimeStamp(2), ..ReadOptions::default() };
+        mvcc::txn::get(&Reader::new(self), name, &options).expect("the store is readable")
     }
 }
 

@@ -5,19 +5,20 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from . import changes, connections, large_node, restores, security, slow_disk, versions
+from . import changes, connections, large_node, lookups, restores, security, slow_disk, versions
 
 CASES = {"connections": connections.run, "data": large_node.run, "disk": slow_disk.run}
 CASES |= {"changes": changes.under_load, "idle-feeds": changes.idle, "catch-up": changes.catch_up}
 CASES |= {"replay": restores.replay, "old-log": restores.old_log, "apply": restores.apply}
 CASES |= {"encryption": security.encryption, "authorization": security.authorization, "versions": versions.run}
+CASES |= {"lookups": lookups.run}
 
 if len(sys.argv) < 2 or sys.argv[1] not in CASES:
     sys.exit(
         "usage: size_bench connections [COUNT] | data [GB [MINUTES]] | disk [MB_PER_SECOND [MINUTES]]"
         " | changes [ROUNDS] | idle-feeds [REGIONS] | catch-up [TABLES]"
         " | replay [KEYS] | old-log [DAYS] | apply [MIB]"
-        " | encryption [ROUNDS] | authorization [ROUNDS] | versions [ROUNDS]"
+        " | encryption [ROUNDS] | authorization [ROUNDS] | versions [ROUNDS] | lookups [ROUNDS]"
     )
 with tempfile.TemporaryDirectory(prefix="basalt-size-") as root, ExitStack() as stack:
     CASES[sys.argv[1]](stack, Path(root), *map(int, sys.argv[2:]))

@@ -34,6 +34,7 @@ pub(super) fn execute(r: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteRe
         tag::PREPARE_FLASHBACK_TO_VERSION => r.serve(tag, body, async |r, m| r.kv_prepare_flashback(m).await),
         tag::FLASHBACK_TO_VERSION => r.serve(tag, body, async |r, m| r.kv_flashback(m).await),
         tag::DELETE_RANGE => r.serve(tag, body, async |r, m| r.kv_delete_range(m).await),
+        command::LOOK_UP_ROWS => r.serve(tag, body, async |r, m| r.look_up_rows(m).await),
         command::READ_INDEX => r.serve(tag, body, async |r, m| r.read_index(m).await),
         command::MVCC_GET_BY_KEY => r.serve(tag, body, async |r, m| r.mvcc_get_by_key(m).await),
         command::MVCC_GET_BY_START_TS => r.serve(tag, body, async |r, m| r.mvcc_get_by_start_ts(m).await),

@@ -1,5 +1,6 @@
 //! TiDB's store batches: one coprocessor request with tasks for further regions of this store.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -37,14 +38,19 @@ impl Request {
         });
         let message = Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message));
         // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
-        let batched = join_staggered(tasks.map(async |task| {
+        let batched = tasks.map(async |task| {
             let task_id = task.task_id;
             let body = request_of(task, &message).encode_to_vec().into();
             let call = service.call(tag::COPROCESSOR, body, arrived, deadline);
             task_response(task_id, unless_cancelled(cancellation.clone(), call).await?.ok()?)
-        }));
-        let (response, batched) = join(self.coprocess_region(&message), batched).await;
-        let mut response = response?;
+        });
+        let (mut response, batched) = if message.execute_batch_tasks_serially {
+            let response = self.coprocess_region(&message).await?;
+            (response, Box::pin(futures_util::stream::iter(batched).then(identity).collect()).await)
+        } else {
+            let (response, batched) = join(self.coprocess_region(&message), join_staggered(batched)).await;
+            (response?, batched)
+        };
         let mut bytes = response.data.len();
         let fits = |task: &cop::StoreBatchTaskResponse| {
             bytes += task.data.len();
@@ -78,7 +84,7 @@ fn request_of(task: cop::StoreBatchTask, message: &cop::Request) -> cop::Request
     let cop::StoreBatchTask { region_id, region_epoch, peer, ranges, .. } = task;
     let context = Some(Context { region_id, region_epoch, peer, ..message.context.clone().unwrap_or_default() });
     let (tp, data, start_ts) = (message.tp, message.data.clone(), message.start_ts);
-    cop::Request { context, tp, data, start_ts, ranges, ..Default::default() }
+    cop::Request { context, tp, data, start_ts, ranges, max_keys_read: message.max_keys_read, ..Default::default() }
 }
 
 fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResponse> {
@@ -86,8 +92,12 @@ fn task_response(task_id: u64, encoded: Bytes) -> Option<cop::StoreBatchTaskResp
     if encoded.len() as u64 > RESPONSE_BYTES_MAX {
         return None;
     }
-    let cop::Response { data, region_error, locked, other_error, exec_details_v2, .. } =
-        cop::Response::decode(encoded).ok()?;
+    // A task's response cannot say that it ends early. TiDB sends the task again by itself.
+    let cop::Response { data, region_error, locked, other_error, exec_details_v2, range: None, .. } =
+        cop::Response::decode(encoded).ok()?
+    else {
+        return None;
+    };
     Some(cop::StoreBatchTaskResponse { data, region_error, locked, other_error, task_id, exec_details_v2 })
 }
 

@@ -15,6 +15,7 @@ use prost::Message;
 use proto::kvrpcpb as kv;
 use proto::rpc::{self, Status};
 use proto::shallow::tag;
+use proto::shallow::wire::{Fields, Value};
 
 use super::authorize::Call;
 use super::refusal;
@@ -25,6 +26,8 @@ use crate::types::response::{ErrorResponse, encode_region_error};
 /// The lock TTL of stock clients. A reader cannot make a younger transaction fail for a lock that is yet to be written.
 const TTL_MIN: Duration = Duration::from_secs(3);
 const LOCKS_PER_SCAN: u32 = 1024;
+/// The number of that field in `coprocessor.Request`.
+const MAX_KEYS_READ: u32 = 16;
 
 /// Why the work has ended early.
 enum Stop {
@@ -38,6 +41,17 @@ impl From<Status> for Stop {
     }
 }
 
+/// Returns a coprocessor request that reads only its own ranges: one with a limit on its keys looks up no rows.
+fn without_lookups(request: Bytes) -> Bytes {
+    // The last occurrence of a field counts.
+    let last = Fields::new(&request).filter(|field| matches!(field, Ok((MAX_KEYS_READ, _)))).last();
+    if matches!(last, Some(Ok((_, Value::Varint(1..))))) {
+        return request;
+    }
+    let limit = rpc::encode(&proto::coprocessor::Request { max_keys_read: u64::MAX, ..Default::default() });
+    [request, limit].concat().into()
+}
+
 impl Call<'_> {
     /// Serves a command whose [`Admission`](auth::Admission) needs supervision.
     pub(super) async fn supervise(&self, rights: &Rights) -> Result<Bytes, Status> {
@@ -47,6 +61,7 @@ impl Call<'_> {
             tag::CHECK_SECONDARY_LOCKS => Box::pin(self.check_secondary_locks(rpc::decode(body)?)).await,
             tag::RESOLVE_LOCK => Box::pin(self.resolve_lock(rights, rpc::decode(body)?)).await,
             tag::PESSIMISTIC_ROLLBACK => Box::pin(self.pessimistic_rollback(rights, rpc::decode(body)?)).await,
+            tag::COPROCESSOR => self.serve(self.tag, without_lookups(body)).await.map_err(Stop::Fail),
             _ => Err(Status::internal("the command cannot be supervised").into()),
         };
         match outcome {

@@ -26,6 +26,9 @@ const SLICES_ON_CORE: usize = 8;
 /// OLTP requests thus finish in one poll, without a task of their own.
 const SMALL_TASK_COST: u64 = 64 << 10;
 
+/// An index lookup alternates between entries and rows. It moves to the blocking pool after this many rounds.
+const ROUNDS_ON_CORE: usize = 3;
+
 /// The largest plan that starts on the core. A larger one may take long to build, and to evaluate for each row.
 const PLAN_BYTES_ON_CORE: usize = 16 << 10;
 
@@ -110,11 +113,19 @@ impl Request {
         let mut task = Box::new(task.map_err(|error| CommandError::Request(error.to_string()))?);
         self.service.metrics.count_signatures(task.signatures());
         let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
-        let is_done = is_small && self.background.is_none() && self.step_on_core(&mut task, &view).await?;
-        let mut later = Vec::new();
-        if !is_done {
-            let slice = if message.tp == coprocessor::DAG { QUERY_SLICE } else { MAINTENANCE_SLICE };
-            (task, later) = self.run_in_pool(task, view.with_tier(Tier::Disk), slice).await?;
+        let (mut is_on_core, mut later) = (is_small && self.background.is_none(), Vec::new());
+        for round in 1.. {
+            is_on_core = is_on_core && round <= ROUNDS_ON_CORE && self.step_on_core(&mut task, &view).await?;
+            if !is_on_core {
+                let slice = if message.tp == coprocessor::DAG { QUERY_SLICE } else { MAINTENANCE_SLICE };
+                (task, later) = self.run_in_pool(task, view.clone().with_tier(Tier::Disk), slice).await?;
+            }
+            if task.keys_to_look_up().is_empty() {
+                break;
+            }
+            let at = (message.start_ts, task.needs_commit_ts());
+            let rows = Box::pin(self.look_up(context, at, task.keys_to_look_up())).await?;
+            task.supply_rows(rows);
         }
         let mut bytes = 0;
         for part in std::iter::once(&*task).chain(&later) {

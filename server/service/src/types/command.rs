@@ -12,6 +12,8 @@ pub(crate) const READ_INDEX: u32 = PRIVATE_TAG_BASE + 4;
 
 pub(crate) const MVCC_GET_BY_KEY: u32 = PRIVATE_TAG_BASE + 5;
 pub(crate) const MVCC_GET_BY_START_TS: u32 = PRIVATE_TAG_BASE + 6;
+/// The read of an index lookup in another region. No client can send it.
+pub(crate) const LOOK_UP_ROWS: u32 = PRIVATE_TAG_BASE + 7;
 
 /// Method names and tags of the unary commands that address a region.
 const COMMANDS: [(&str, u32); 38] = [
@@ -79,7 +81,7 @@ pub(crate) fn tags() -> impl Iterator<Item = u32> {
 
 /// Returns the method name of a command, which is empty for an unknown one.
 pub(crate) fn name(tag: u32) -> &'static str {
-    index(tag).map_or("", |index| COMMANDS[index].0)
+    index(tag).map_or(if tag == LOOK_UP_ROWS { "IndexLookUp" } else { "" }, |index| COMMANDS[index].0)
 }
 
 /// Returns whether a command must run to its end even if its client leaves. These update the in-memory pessimistic
@@ -90,7 +92,7 @@ pub(crate) fn must_finish(tag: u32) -> bool {
 
 /// Returns whether a command only reads, and may take long enough to be worth cancelling.
 pub(crate) fn is_long_read(tag: u32) -> bool {
-    let is_batch_get = matches!(tag, tag::RAW_BATCH_GET | tag::BATCH_GET | tag::BUFFER_BATCH_GET);
+    let is_batch_get = matches!(tag, tag::RAW_BATCH_GET | tag::BATCH_GET | tag::BUFFER_BATCH_GET | LOOK_UP_ROWS);
     let is_scan = matches!(tag, tag::RAW_SCAN | tag::RAW_BATCH_SCAN | tag::SCAN | tag::SCAN_LOCK);
     is_batch_get || is_scan || matches!(tag, tag::COPROCESSOR | RAW_CHECKSUM | MVCC_GET_BY_START_TS)
 }

@@ -157,6 +157,7 @@ pub(crate) fn on_peer_created(
 pub(super) fn broadcast(coordinator: &Coordinator, routes: &[Route]) {
     let Ok(host) = coordinator.host() else { return };
     host.update_routes(routes);
+    host.node.resources.region_directory.publish(coordinator.regions.map().directory());
     coordinator.balancer.wake();
     for core in 1..host.node.mailboxes.len() {
         host.control(CoreId(core as u16), Control::Routes(routes.to_vec()));

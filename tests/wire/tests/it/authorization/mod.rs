@@ -5,6 +5,7 @@ mod client_go;
 mod client_rust;
 mod forwarding;
 mod locks;
+mod lookups;
 mod matrix;
 mod requests;
 mod site;
