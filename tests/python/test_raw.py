@@ -25,6 +25,15 @@ def test_a_swap_of_another_value_says_which_one_is_there(client, key):
     assert client.ask(swap(key, b"x", previous_value=b"v")) == kv.RawCASResponse(succeed=True, previous_value=b"v")
 
 
+def test_a_swap_with_delete_removes_only_the_expected_value(client, key):
+    absent = kv.RawCASResponse(succeed=True, previous_not_exist=True)
+    assert client.ask(swap(key, b"x", previous_not_exist=True, delete=True)) == absent
+    assert client.ask(swap(key, b"v", previous_not_exist=True)) == absent
+    assert client.ask(swap(key, b"", previous_value=b"w", delete=True)) == kv.RawCASResponse(previous_value=b"v")
+    assert client.ask(swap(key, b"x", previous_value=b"v", delete=True, ttl=1)).succeed
+    assert client.ask(kv.RawGetRequest(key=key)).not_found
+
+
 def test_a_time_to_live_needs_a_store_that_has_it(client, key):
     answer = client.ask(kv.RawPutRequest(key=key, value=b"v", ttl=1))
     assert "ttl is not enabled" in answer.error

@@ -1,4 +1,4 @@
-//! The `process_*` metrics that Prometheus's client libraries define.
+//! The `process_*` metrics that Prometheus's client libraries define, and the process's count of unknown fields.
 //!
 //! They are read on the core, so that a blocked pool cannot delay a scrape. None of the reads touches a disk. A
 //! simulated process has no such metrics, because its run must depend only on the seed.
@@ -32,9 +32,16 @@ base::metrics! {
     }
 }
 
+base::metrics! {
+    const PROTOCOL("basalt_", []) = |_: ()| {
+        Counter unknown_fields_total "Fields of requests that this release does not know, and has ignored."
+            = proto::unknown_fields();
+    }
+}
+
 /// Returns the declarations of the metrics.
 pub fn metric_families() -> Vec<Family> {
-    [STAT.describe(), USAGE.describe()].concat()
+    [STAT.describe(), USAGE.describe(), PROTOCOL.describe()].concat()
 }
 
 /// Reads the metrics. Without `/proc`, only the CPU time is known.
@@ -43,7 +50,7 @@ pub fn read_metrics() -> Vec<Family> {
         return Vec::new();
     }
     let stat = Stat::from_file("/proc/self/stat").map(|stat| STAT.read(&stat, &[]));
-    [stat.unwrap_or_default(), USAGE.read(&(), &[])].concat()
+    [stat.unwrap_or_default(), USAGE.read(&(), &[]), PROTOCOL.read(&(), &[])].concat()
 }
 
 /// Returns the machine's memory, or the cgroup's limit if that is lower, as of the first call.

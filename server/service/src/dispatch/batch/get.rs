@@ -25,8 +25,8 @@ use shard::read::lacks_lease;
 use shard::{KeyKind, RegionRead, Shard};
 
 /// Field numbers of `kvrpcpb.RawGetRequest` (`KEY`, `CF`) and `RawGetResponse` (`VALUE`).
+const CONTEXT: u32 = 1;
 const KEY: u32 = 2;
-const CF: u32 = 3;
 const VALUE: u32 = 3;
 
 /// By how many the misses of a group may exceed its hits before the remaining gets are served individually.
@@ -71,14 +71,14 @@ impl TikvService {
     }
 }
 
-/// Returns the key of a get, or `None` if the get is malformed or names a CF.
+/// Returns the key of a get, or `None` if the get is malformed or has another field, such as a CF.
 fn key_of(body: &Bytes) -> Option<Bytes> {
     let mut key = &[][..];
     for field in Fields::new(body) {
         match field.ok()? {
             (KEY, value) => key = value.message(KEY).ok()?,
-            (CF, _) => return None,
-            _ => {}
+            (CONTEXT, _) => {}
+            _ => return None,
         }
     }
     Some(body.slice_ref(key))

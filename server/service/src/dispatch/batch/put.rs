@@ -29,7 +29,7 @@ struct Put<'a> {
 }
 
 impl Put<'_> {
-    /// Returns `None` if the put is malformed or needs a latch (`for_cas`).
+    /// Returns `None` if the put is malformed, has an unknown field, or needs a latch (`for_cas`).
     fn decode(body: &Bytes) -> Option<Put<'_>> {
         let mut put = Put::default();
         for field in Fields::new(body) {
@@ -38,8 +38,9 @@ impl Put<'_> {
                 (number @ 3, value) => put.value = body.slice_ref(value.message(number).ok()?),
                 (number @ 4, cf) => put.cf = str::from_utf8(cf.message(number).ok()?).ok()?,
                 (number @ 5, ttl) => put.ttl = ttl.varint(number).ok()?,
-                (number @ 6, for_cas) if for_cas.varint(number) != Ok(0) => return None,
-                _ => {}
+                (number @ 6, for_cas) if for_cas.varint(number) == Ok(0) => {}
+                (1, _) => {}
+                _ => return None,
             }
         }
         Some(put)

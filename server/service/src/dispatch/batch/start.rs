@@ -137,7 +137,7 @@ fn start_unrouted(stream: &Rc<Stream>, command: Command) {
             let response = kvrpcpb::GetHealthFeedbackResponse { health_feedback, ..Default::default() };
             stream.respond(command.id, command.tag, response.encode_to_vec().into());
         }
-        tag if command::is_supported(tag) => respond_malformed(stream, &command),
+        tag if command::is_supported(tag) => respond_malformed(stream, &command, "its context is malformed"),
         // A response without a command tells the client that the command is unsupported.
         _ => stream.respond(command.id, 0, Bytes::new()),
     }
@@ -162,8 +162,8 @@ fn start_empty(stream: &Rc<Stream>, command: Command) {
     stream.delayed.borrow_mut().insert(number, task);
 }
 
-fn respond_malformed(stream: &Stream, command: &Command) {
-    let error = text_error("failed to decode the request".into());
+fn respond_malformed(stream: &Stream, command: &Command, reason: &str) {
+    let error = text_error(format!("failed to decode the request: {reason}"));
     stream.respond(command.id, command.tag, encode_region_error(command.tag, &error));
 }
 
@@ -227,7 +227,7 @@ fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived
         RemoteResponse::Undetermined => {
             stream.respond_with_result(command.id, command.tag, undetermined::response(command.tag))
         }
-        RemoteResponse::Malformed(_) => respond_malformed(stream, &command),
+        RemoteResponse::Malformed(reason) => respond_malformed(stream, &command, &reason),
         RemoteResponse::NeedsReroute(_) => retry(stream, command, arrived),
     }
 }
