@@ -123,13 +123,19 @@ impl Client {
         outcome.await.result
     }
 
-    /// Sets `key` to `value` if it holds `expected`. The result is whether the swap succeeded, and the previous value.
-    pub async fn swap(&self, key: &Bytes, expected: Option<Bytes>, value: &Bytes) -> Outcome<(bool, Option<Bytes>)> {
+    /// Sets `key` to `value`, or deletes it, if it holds `expected`. The result is whether it did, and the previous value.
+    pub async fn swap(
+        &self,
+        key: &Bytes,
+        expected: Option<Bytes>,
+        value: Option<Bytes>,
+    ) -> Outcome<(bool, Option<Bytes>)> {
         self.run(self.write_call(Route::Leader), key, async |stub, context, cx, _| {
             let request = kv::RawCasRequest {
                 context: Some(context),
                 key: self.codec.request_key(key),
-                value: value.clone(),
+                value: value.clone().unwrap_or_default(),
+                delete: value.is_none(),
                 previous_not_exist: expected.is_none(),
                 previous_value: expected.clone().unwrap_or_default(),
                 ..Default::default()

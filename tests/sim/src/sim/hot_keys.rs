@@ -13,6 +13,7 @@ use base::Prng;
 use bytes::Bytes;
 use checkers::linearizability::{self, Action, Call, Value, Verdict};
 
+use super::Feature;
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::{Blocked, History, count};
 use crate::client::{CallResult, Client, Outcome};
@@ -113,8 +114,9 @@ impl HotKeys {
     /// Runs a compare-and-swap. Returns the value to expect next: the one found on a mismatch, else the one sent.
     async fn swap(&self, client: &Client, key: &Bytes, expected: Value, history: &History) -> Value {
         let (number, start) = (self.next_number(), now());
-        let action = Action::Swap { expected, value: Some(number) };
-        let outcome = client.swap(key, expected.map(encode), &encode(number)).await;
+        let value = Some(number).filter(|number| number % 8 != 0 || !history.plan.has(Feature::DeletingSwaps));
+        let action = Action::Swap { expected, value };
+        let outcome = client.swap(key, expected.map(encode), value.map(encode)).await;
         self.record_unknown(key, start, action, &outcome, history);
         match outcome.result {
             CallResult::Done((false, found)) => {
@@ -129,7 +131,7 @@ impl HotKeys {
             }
             CallResult::Rejected(_) | CallResult::Unknown(_) => {}
         }
-        Some(number)
+        value
     }
 
     /// Records the final scan, which ran between `start` and now, as a read of each hot key.

@@ -72,6 +72,7 @@ pub use many_cores_scenarios::Activity;
 pub use quorum_loss::run_quorum_loss;
 pub use repair_scenarios::RepairLayout;
 pub use scenarios::BUGS_WITH_SCENARIO;
+pub use txn::{AfterGrant, Granted};
 
 /// The kind of faults and client behaviour that a run emphasizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -432,7 +432,7 @@ impl Worker {
         let mut expected = None;
         for _ in 0..20 {
             let next = expected.as_ref().map_or(0, number) + 1;
-            let outcome = client.swap(&key, expected.clone(), &next.to_string().into()).await;
+            let outcome = client.swap(&key, expected.clone(), Some(next.to_string().into())).await;
             let mut counters = self.history.counters.borrow_mut();
             let counter = counters.entry(key.clone()).or_default();
             // A counter only increases, so at most one attempt of a swap is applied.

@@ -2,6 +2,7 @@
 
 mod backups;
 mod comparison;
+mod force_lock;
 mod health;
 mod import_quorum;
 mod many_cores;

@@ -33,6 +33,7 @@ pub const RARE_STATES: &[&str] = &[
     "import during a GC sweep",
     "import that a replica has not confirmed",
     "import whose replicas count TTLs from different times",
+    "index lookup finds a row",
     "ingestion of a snapshot",
     "inline value backed up",
     "leaders leave a slow disk",

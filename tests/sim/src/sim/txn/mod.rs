@@ -20,6 +20,7 @@ mod checks;
 mod commit;
 mod coordinator;
 mod delete_range;
+mod force_lock_scenario;
 mod gc;
 mod history;
 mod lock_resolver;
@@ -31,6 +32,7 @@ mod scenarios;
 mod table;
 mod workload;
 
+pub use force_lock_scenario::{AfterGrant, Granted};
 pub(super) use gc::{GcDriver, gc_life_time};
 pub(super) use run::{CLIENTS, FOREIGN_KEYSPACES, TxnRun, TxnStats};
 pub(super) use table::{TABLES, draw_table_key};

@@ -52,13 +52,18 @@ impl Cluster {
         self.block_on(RECOVERY_LIMIT, future).unwrap_or_else(|lost| panic!("seed {}: {lost:?}", self.seed))
     }
 
-    fn timestamp(&self, client: &Rc<TxnClient>) -> u64 {
+    pub(super) fn timestamp(&self, client: &Rc<TxnClient>) -> u64 {
         let client = client.clone();
         self.must_succeed(async move { client.timestamp().await })
     }
 
     /// Sends a command without waiting for its response.
-    fn send<C: RegionCommand>(&self, client: &Rc<TxnClient>, key: &Bytes, command: C) -> Pending<C::Response> {
+    pub(super) fn send<C: RegionCommand>(
+        &self,
+        client: &Rc<TxnClient>,
+        key: &Bytes,
+        command: C,
+    ) -> Pending<C::Response> {
         let pending = Pending::default();
         let (client, key, slot) = (client.clone(), key.clone(), pending.clone());
         self.sim.spawn_on(self.client, async move {

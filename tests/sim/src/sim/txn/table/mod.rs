@@ -4,6 +4,7 @@
 //! the present and the past from all replicas. A read below the safe point may be refused, but no read may be wrong.
 
 mod admin;
+mod lookup;
 mod model;
 mod read;
 mod write;
@@ -35,15 +36,25 @@ const RETRY_LIMIT: Duration = Duration::from_secs(240);
 /// Returns the start of a table. A table that is dropped continues in its next generation.
 fn prefix(plan: &Plan, number: u64, generation: u64) -> Bytes {
     let keyspace = if plan.has(Feature::Keyspaces) { number as u8 } else { 0 };
-    [&[b'x', 0, 0, keyspace], format!("T{number}-{generation:03}-").as_bytes()].concat().into()
+    let name = match plan.has(Feature::IndexLookups) {
+        true => [&b"t"[..], &test_plans::ordered(table_id(number, generation))].concat(),
+        false => format!("T{number}-{generation:03}-").into_bytes(),
+    };
+    [&[b'x', 0, 0, keyspace], &name[..]].concat().into()
 }
 
-fn row_key(prefix: &[u8], row: u64) -> Bytes {
-    [prefix, format!("{row:02}").as_bytes()].concat().into()
+/// Returns the id that a table with an index has in its keys.
+fn table_id(number: u64, generation: u64) -> i64 {
+    (1000 * number + generation) as i64
+}
+
+fn row_key(plan: &Plan, (number, generation): (u64, u64), row: u64) -> Bytes {
+    let kind = if plan.has(Feature::IndexLookups) { "_r" } else { "" };
+    [&prefix(plan, number, generation), format!("{kind}{row:02}").as_bytes()].concat().into()
 }
 
 pub(in crate::sim) fn draw_table_key(plan: &Plan, prng: &mut Prng) -> Bytes {
-    row_key(&prefix(plan, prng.below(TABLES), 0), prng.below(ROWS))
+    row_key(plan, (prng.below(TABLES), 0), prng.below(ROWS))
 }
 
 pub(super) struct Table {
@@ -120,6 +131,8 @@ impl Table {
             4..=8 | 22 | 23 if has(Feature::Backups) && has(Feature::LogBackup) => {
                 Box::pin(self.roll_forward(now)).await
             }
+            12 | 13 if has(Feature::IndexLookups) => drop(Box::pin(self.look_up(now)).await),
+            15 if has(Feature::IndexLookups) => drop(Box::pin(self.look_up(self.draw_moment())).await),
             12..=14 => drop(self.scan(now, self.draw_replica()).await),
             15..=17 => drop(self.scan(self.draw_moment(), self.draw_replica()).await),
             18 if has(Feature::Gc) && self.client.one_in(2) => self.leave_garbage().await,
@@ -149,7 +162,7 @@ impl Table {
     }
 
     fn key(&self, row: u64) -> Bytes {
-        row_key(&prefix(&self.history.plan, self.number, self.generation.get()), row)
+        row_key(&self.history.plan, (self.number, self.generation.get()), row)
     }
 
     /// Returns the keys of all rows in `[start, end)`, present or not.
@@ -167,7 +180,8 @@ impl Table {
     fn draw_value(&self) -> Bytes {
         count(&self.values_generated);
         let padding = if self.client.one_in(4) { 260 } else { 0 };
-        format!("T{}:{}:{}", self.number, self.values_generated.get(), "x".repeat(padding)).into()
+        let text = format!("T{}:{}:{}", self.number, self.values_generated.get(), "x".repeat(padding));
+        if self.history.plan.has(Feature::IndexLookups) { lookup::row_of(text.as_bytes()) } else { text.into() }
     }
 
     /// Draws a past timestamp, mostly a recent one.
