@@ -21,7 +21,8 @@ pub(crate) fn generate(
     let (mut rows, mut source) = (parse(table)?, String::new());
     for (name, message) in requests(descriptors) {
         let fields = rows.remove(name.as_str()).unwrap_or_default();
-        if let Some((number, _)) = fields.iter().find(|(number, _)| message.field.iter().any(|f| f.number() == *number)) {
+        if let Some((number, _)) = fields.iter().find(|(number, _)| message.field.iter().any(|f| f.number() == *number))
+        {
             return Err(format!("omitted-fields.txt lists the field {number} of {name}, which is not omitted").into());
         }
         let (module, is_plan) = (name.replace('.', "_"), name.starts_with("tipb."));

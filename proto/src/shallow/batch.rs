@@ -3,10 +3,10 @@
 //! A batch is `repeated Request requests = 1; repeated uint64 request_ids = 2`, where `Request` is a `oneof` of
 //! messages. Responses have the same layout and field numbers.
 
-use crate::omitted::decoders::tikvpb_BatchCommandsRequest;
 use super::wire::{Fields, Value, delimited_len, put_prefix, varint};
 use super::{ShallowError, tag};
 use crate::kvrpcpb::HealthFeedback;
+use crate::omitted::decoders::tikvpb_BatchCommandsRequest;
 use bytes::Bytes;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use std::borrow::Cow;

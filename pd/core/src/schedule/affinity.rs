@@ -29,7 +29,7 @@ pub enum AffinityError {
     #[error("affinity group {0} still has key ranges; remove them, or set force")]
     HasRanges(String),
     #[error("the key range {range} of affinity group {id} overlaps affinity group {other}")]
-    Overlapping { id: String, range: KeyRange, other: String },
+    Overlapping { id: String, range: Box<KeyRange>, other: String },
     #[error(transparent)]
     Ranges(#[from] KeyRangesError),
     #[error("voter_store_ids must contain leader_store_id, and no store twice")]
@@ -155,7 +155,11 @@ impl AffinityGroups {
         let after = self.owners.range::<_, Bytes>((Excluded(&range.start), Unbounded)).next();
         let mut neighbours = self.owners.get_prev(&range.start).into_iter().chain(after).map(|(_, owner)| owner);
         if let Some((_, other)) = neighbours.find(|(owned, _)| owned.overlaps(range)) {
-            return Err(AffinityError::Overlapping { id: id.to_owned(), range: range.clone(), other: other.clone() });
+            return Err(AffinityError::Overlapping {
+                id: id.to_owned(),
+                range: range.clone().into(),
+                other: other.clone(),
+            });
         }
         self.owners.insert(range.start.clone(), (range.clone(), id.to_owned()));
         Ok(())

@@ -33,7 +33,7 @@ pub enum KeyRangesError {
     #[error("the key range {0} is empty; its start must be below its end")]
     Empty(KeyRange),
     #[error("the key ranges {0} and {1} overlap")]
-    Overlapping(KeyRange, KeyRange),
+    Overlapping(Box<KeyRange>, Box<KeyRange>),
     #[error("there are {0} key ranges, and the limit is {RANGES_MAX}")]
     TooMany(usize),
     #[error("{0}")]
@@ -58,7 +58,7 @@ impl TryFrom<Vec<KeyRange>> for KeyRanges {
         }
         ranges.sort();
         if let Some(pair) = ranges.windows(2).find(|pair| pair[0].overlaps(&pair[1])) {
-            return Err(KeyRangesError::Overlapping(pair[0].clone(), pair[1].clone()));
+            return Err(KeyRangesError::Overlapping(pair[0].clone().into(), pair[1].clone().into()));
         }
         Ok(KeyRanges(ranges))
     }

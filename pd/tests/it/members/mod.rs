@@ -191,7 +191,8 @@ fn v1_data_directory_is_upgraded() {
             assert_eq!(values, ["value 0", "value 1", "value 2", "value 3", "value 4"]);
             let region = pdpb::GetRegionByIdRequest { header: pd.header(), region_id: 2, need_buckets: false };
             assert!(pd.pd.get_region_by_id(cx(), &region).await.expect("response").region.is_some());
-            let id = pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id").id;
+            let id =
+                pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id").id;
             assert_eq!(id, 1_001 + 1_000 * start);
             let (requests, mut responses) = pd.pd.tso(cx()).await.expect("the stream opens");
             requests
