@@ -128,8 +128,7 @@ impl Handler for Dag {
     }
 
     fn rows_wanted(&self) -> usize {
-        let has_enough_rows = self.lookup.as_ref().is_some_and(|lookup| lookup.chain.rows_wanted() == 0);
-        if has_enough_rows { 0 } else { self.chain.rows_wanted() }
+        self.chain.rows_wanted().min(self.lookup.as_ref().map_or(usize::MAX, |lookup| lookup.entries_wanted()))
     }
 
     fn is_page_full(&self, rows: usize) -> bool {

@@ -25,6 +25,8 @@ use crate::{Error, EvalContext, Result};
 /// The entries of the first round of reads, if a limit on the rows may end the plan early. Rounds double in size.
 const ROUND_ROWS_MIN: usize = 32;
 const ROUND_ROWS_MAX: usize = 1024;
+/// Rounds shrink so that their rows have about this size.
+const ROUND_BYTES: usize = 1 << 20;
 
 /// The most rows of one batch that are looked up. Only a large TopN or aggregation of entries has more.
 const BATCH_ROWS_MAX: usize = 4 * ROUND_ROWS_MAX;
@@ -110,6 +112,8 @@ pub(crate) struct Lookup {
     /// The memory of `entries` and `keys`, and that of `found`.
     held_bytes: [usize; 2],
     round_rows: usize,
+    /// The number and the size of all rows that were supplied.
+    supplied: (usize, usize),
 }
 
 /// What a lookup needs to know of the executors on the index.
@@ -151,6 +155,7 @@ impl Lookup {
             keys: Vec::new(),
             found: VecDeque::new(),
             held_bytes: [0; 2],
+            supplied: (0, 0),
             round_rows: if has_limit { ROUND_ROWS_MIN } else { ROUND_ROWS_MAX },
         };
         Ok((lookup, schema))
@@ -165,6 +170,20 @@ impl Lookup {
         self.keys.len() >= self.round_rows
     }
 
+    /// Returns the most entries that one step should scan.
+    pub(crate) fn entries_wanted(&self) -> usize {
+        match self.chain.rows_wanted() {
+            0 => 0,
+            _ if self.naming.is_some() => self.round_rows,
+            _ => usize::MAX,
+        }
+    }
+
+    /// Returns the size of all rows that were supplied.
+    pub(crate) fn supplied_bytes(&self) -> u64 {
+        self.supplied.1 as u64
+    }
+
     /// Returns the user keys of the rows to read.
     pub(crate) fn keys(&self) -> &[Bytes] {
         &self.keys
@@ -173,13 +192,14 @@ impl Lookup {
     /// Takes the row of each key. An entry without one goes to the channel.
     pub(crate) fn supply(&mut self, cx: &mut EvalContext, rows: Vec<Option<FoundRow>>) -> Result<()> {
         let (mut rows, mut keys) = (rows.into_iter(), std::mem::take(&mut self.keys).into_iter());
-        (self.held_bytes[0], self.round_rows) = (0, ROUND_ROWS_MAX.min(2 * self.round_rows));
+        self.held_bytes[0] = 0;
         for mut batch in std::mem::take(&mut self.entries) {
             let mut missing = Vec::new();
             for (position, key) in (0..batch.len() as u32).zip(&mut keys) {
                 match rows.next().flatten() {
                     Some(row) => {
                         self.held_bytes[1] += row.value.len();
+                        self.supplied = (self.supplied.0 + 1, self.supplied.1 + key.len() + row.value.len());
                         self.found.push_back((key, row));
                     }
                     None => missing.push(position),
@@ -190,6 +210,8 @@ impl Lookup {
                 self.channel.push(cx, batch)?;
             }
         }
+        let fitting = ROUND_BYTES / (self.supplied.1 / self.supplied.0.max(1)).max(1);
+        self.round_rows = fitting.min(2 * self.round_rows).clamp(ROUND_ROWS_MIN, ROUND_ROWS_MAX);
         Ok(())
     }
 

@@ -306,7 +306,8 @@ impl Task {
 
     /// Returns how many more keys the scan may read for this response.
     fn keys_left(&self) -> usize {
-        self.limits.keys_left(self.rows, self.scan.stats().bytes)
+        let looked_up = self.handler.lookup().map_or(0, Lookup::supplied_bytes);
+        self.limits.keys_left(self.rows, self.scan.stats().bytes + looked_up)
     }
 
     /// Returns whether a step can do anything.

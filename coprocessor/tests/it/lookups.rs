@@ -110,6 +110,17 @@ fn a_limit_on_the_rows_ends_the_index_scan() {
 }
 
 #[test]
+fn wide_rows_count_toward_the_page_and_shrink_the_rounds() {
+    let rows = (0..ROWS).map(|id| (row_key(id), row_v2(&[(4, Cell::Text(vec![0; 10_000]))], false)));
+    let store = rows.chain((0..ROWS).map(|id| (index_key(&[Int(0), Int(id)]), b"0".to_vec()))).collect();
+    // The limit makes the first round small.
+    let plan = plan(false, None, vec![limit(u64::MAX, Vec::new())]);
+    let (response, asked) =
+        run(&store, task(&Request { paging_size_bytes: 4_000_000, ..index_request(&plan) }), || true);
+    assert!((380..=520).contains(&asked) && response.range.is_some(), "{asked}");
+}
+
+#[test]
 fn some_requests_leave_all_rows_to_the_client() {
     let (store, plan) = (table(false), plan(false, None, Vec::new()));
     let with_context = |context| Request { context: Some(context), ..index_request(&plan) };

@@ -96,10 +96,20 @@ fn table_requests(columns: &[ColumnInfo]) -> Vec<Request> {
         call(Sig::CastJsonAsString, TEXT, &[input(7)]),
         call(Sig::VecAsTextSig, TEXT, &[input(8)]),
     ]);
+    let text = |text| constant(Cell::text(text));
+    // 12 is the type code of DATETIME.
+    let dates = projection(vec![
+        call(Sig::StrToDateDatetime, 12, &[text("2024-03-01 1:02:03.4 pm"), text("%Y-%m-%d %h:%i:%s.%f %p")]),
+        call(Sig::FromUnixTime2Arg, TEXT, &[input(3), text("%Y %r")]),
+        call(Sig::TimestampDiff, INT, &[text("MONTH"), input(4), input(4)]),
+        call(Sig::UnixTimestampDec, DECIMAL, &[input(4)]),
+        call(Sig::UuidTimestamp, DECIMAL, &[text("017f22e2-79b0-7cc3-98c4-dc0c0c07398f")]),
+    ]);
     let all = || (0..columns.len() as i64).map(input);
     let plans = [
         (filter, 11),
         (computed, 4),
+        (dates, 5),
         (limit(2, vec![by(input(2), false)]), 11),
         (top_n(2, all().rev().map(|key| by(key, true)).collect(), Vec::new()), 11),
         (aggregation(functions.clone(), all().collect(), false), 15),

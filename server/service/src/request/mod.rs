@@ -28,7 +28,7 @@ use crate::TikvService;
 use crate::shared::BackgroundLimit;
 use crate::state::metrics::count;
 use crate::types::header::effective_priority;
-use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
+use crate::types::memory_quota::{COUNTED_MIN, RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
@@ -54,6 +54,8 @@ pub(crate) struct Request {
     pub(crate) cancellation: Option<base::Cancellation>,
     /// Whether the request runs to its end even if its client leaves.
     pub(crate) is_detached: bool,
+    /// Whether another request waits for this one, and may hold the response quota that this one would wait for.
+    pub(crate) is_nested: bool,
     /// Known once the request has looked up its region.
     priority: Cell<CommandPri>,
     /// Set for the scans of TiDB's background tasks.
@@ -81,6 +83,7 @@ impl Request {
             priority: Cell::default(),
             cancellation: None,
             is_detached: false,
+            is_nested: false,
             background: None,
             tracker,
             body_bytes: 0,
@@ -178,6 +181,9 @@ impl Request {
     pub(crate) async fn wait_for_quota(&mut self) -> Outcome<()> {
         if self.oversize.is_some() {
             return Ok(());
+        }
+        if self.is_nested && !self.service.response_quota.can_grow(&self.reservation, COUNTED_MIN) {
+            return Err(RegionError::ServerIsBusy { reason: "the response quota is full".into(), backoff_ms: 0 }.into());
         }
         Ok(self.service.response_quota.wait(&mut self.reservation).await?)
     }

@@ -126,6 +126,7 @@ impl Request {
             let at = (message.start_ts, task.needs_commit_ts());
             let rows = Box::pin(self.look_up(context, at, task.keys_to_look_up())).await?;
             task.supply_rows(rows);
+            self.reserve_result(task.bytes())?;
         }
         let mut bytes = 0;
         for part in std::iter::once(&*task).chain(&later) {

@@ -3,6 +3,7 @@
 //! Each region gets a batch get, on its own core and with all checks of one. A row that is not returned, for whatever
 //! reason, is left to TiDB, which knows how to resolve locks and to find leaders.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -21,6 +22,9 @@ use crate::types::response::Outcome;
 /// The most regions that one lookup reads at a time.
 const REGIONS_AT_ONCE: usize = 8;
 
+/// A region reads no further row once it has this many bytes, and a round then asks no further region.
+const ROUND_BYTES: usize = 2 << 20;
+
 impl Request {
     /// Returns the row of each user key at `ts`, as far as this node can read it.
     pub(super) async fn look_up(
@@ -37,13 +41,18 @@ impl Request {
                 groups.entry(region).or_default().push(position);
             }
         }
+        let received = Cell::new(0);
         let read = async |(region, positions): (RegionId, Vec<usize>)| {
             let context = Some(Context { region_id: region.0, peer: None, term: 0, ..context.clone() });
             let keys = positions.iter().map(|position| keys[*position].clone()).collect();
             let request = rpc::encode(&kv::BatchGetRequest { context, keys, version, need_commit_ts });
             let response = service.call(command::LOOK_UP_ROWS, request, executor::now(), deadline).await;
-            (region, positions, response.and_then(rpc::decode::<kv::BatchGetResponse>).unwrap_or_default())
+            // A copy, because the response quota expects a response to be freed without waiting for that quota.
+            let response = response.map(|response| Bytes::copy_from_slice(&response)).unwrap_or_default();
+            received.update(|bytes| bytes + response.len());
+            (region, positions, rpc::decode::<kv::BatchGetResponse>(response).unwrap_or_default())
         };
+        let groups = groups.into_iter().take_while(|_| received.get() < ROUND_BYTES);
         let mut reads = futures_util::stream::iter(groups).map(&read).buffer_unordered(REGIONS_AT_ONCE);
         let mut rows = vec![None; keys.len()];
         loop {
@@ -80,9 +89,9 @@ impl Request {
         let context = message.context.get_or_insert_default();
         context.region_epoch = self.shard(context)?.epoch_as_leader(RegionId(context.region_id));
         if context.region_epoch.is_none() {
-            Ok(kv::BatchGetResponse::default())
-        } else {
-            self.kv_batch_get(message).await
+            return Ok(kv::BatchGetResponse::default());
         }
+        self.is_nested = true;
+        self.batch_get_up_to(message, ROUND_BYTES).await
     }
 }

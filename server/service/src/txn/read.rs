@@ -57,7 +57,19 @@ impl Request {
         })
     }
 
-    pub(crate) async fn kv_batch_get(&mut self, message: kv::BatchGetRequest) -> Outcome<kv::BatchGetResponse> {
+    pub(crate) fn kv_batch_get(
+        &mut self,
+        message: kv::BatchGetRequest,
+    ) -> impl Future<Output = Outcome<kv::BatchGetResponse>> {
+        self.batch_get_up_to(message, usize::MAX)
+    }
+
+    /// Serves a batch get, but reads no further key once the pairs have `enough` bytes.
+    pub(super) async fn batch_get_up_to(
+        &mut self,
+        message: kv::BatchGetRequest,
+        enough: usize,
+    ) -> Outcome<kv::BatchGetResponse> {
         let context = message.context.unwrap_or_default();
         let keys = self.pool_dropped(message.keys);
         self.in_slices(&keys, |keys| self.check_txn(&context, keys)).await?;
@@ -71,9 +83,12 @@ impl Request {
             }
             let lock_checks = lock_checks.by_ref().take(keys.len());
             let before = pairs.len();
-            self.get_txn_slice(&context, &read, &options, keys, lock_checks, &mut pairs).await?;
+            self.get_txn_slice(&context, &read, &options, (keys, enough), lock_checks, &mut pairs).await?;
             if !message.need_commit_ts {
                 pairs[before..].iter_mut().for_each(|pair| pair.commit_ts = 0);
+            }
+            if self.tracker.bytes >= enough as u64 {
+                break;
             }
         }
         Ok(kv::BatchGetResponse { pairs, ..Default::default() })
@@ -85,7 +100,7 @@ impl Request {
         context: &kv::Context,
         read: &RegionRead,
         options: &ReadOptions,
-        keys: &[Bytes],
+        (keys, enough): (&[Bytes], usize),
         lock_checks: impl Iterator<Item = Result<(), TxnError>>,
         pairs: &mut Vec<kv::KvPair>,
     ) -> Outcome<()> {
@@ -116,6 +131,9 @@ impl Request {
                 bytes += key.len() + value_bytes(&found);
                 check_response_size(bytes)?;
                 out.push(found);
+                if bytes >= enough {
+                    break;
+                }
             }
             Ok((out, reader.stats().entries_visited))
         };

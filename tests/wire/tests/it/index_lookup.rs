@@ -162,6 +162,28 @@ fn a_lookup_leaves_the_rows_of_another_leader() {
 }
 
 #[test]
+fn a_lookup_of_rows_beyond_the_response_quota_leaves_some_to_the_client() {
+    const WIDE_ROWS: i64 = 1000;
+    let cluster = Cluster::replicated(1, 2, "memory-usage-limit = '1GiB'");
+    block_on(async {
+        let clients = Clients::connect(&cluster).await;
+        for first in (0..WIDE_ROWS).step_by(50) {
+            let row = |id| (row_key(id), row_v2(&[(3, Cell::Text(vec![0; 30_000]))], false));
+            let entry = |id| (index_key(&[Int(id), Int(id)]), b"0".to_vec());
+            let pairs = (first..first + 50).flat_map(|id| [entry(id), row(id)]).collect();
+            write(&clients, pairs, clients.timestamp().await, true).await;
+        }
+        let plan =
+            lookup(vec![index_scan(&[column(2, INT), handle_column()], &[], false)], 1, vec![with_commit_ts()], 2);
+        let response = send(&clients, &Request { start_ts: clients.timestamp().await, ..index_request(&plan) }).await;
+        let select = SelectResponse::decode(response.data).expect("a response");
+        let [found, left] =
+            [&select.chunks, &select.intermediate_outputs[0].chunks].map(|chunks| pairs_in(chunks).len());
+        assert!(found > 0 && left > 0 && found + left == WIDE_ROWS as usize, "{found} and {left}");
+    });
+}
+
+#[test]
 fn a_batched_task_that_reaches_its_limit_is_left_to_the_client() {
     let cluster = Cluster::replicated(1, 2, "");
     block_on(async {
