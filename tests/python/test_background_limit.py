@@ -14,7 +14,9 @@ CONFIG = '[raftstore]\npd-store-heartbeat-tick-interval = "200ms"\n'
 
 
 def set_background(cluster, keyspace_id=None, **settings):
-    group = groups.ResourceGroup(name="default", mode=groups.RUMode, background_settings=settings, keyspace_id=keyspace_id)
+    group = groups.ResourceGroup(
+        name="default", mode=groups.RUMode, background_settings=settings, keyspace_id=keyspace_id
+    )
     group.r_u_settings.r_u.settings.fill_rate = 1 << 30
     with grpc.insecure_channel(cluster.pd_address) as channel:
         modify = channel.unary_unary("/resource_manager.ResourceManager/ModifyResourceGroup")

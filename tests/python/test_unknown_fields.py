@@ -2,7 +2,6 @@
 
 import grpc
 import pytest
-
 from client.calls import get
 from client.patience import wait_for
 from client.protos import kv, tikv
@@ -32,14 +31,16 @@ def test_unknown_fields_are_served_counted_and_logged_once(start, folder):
         assert client.store.metric(METRIC) == 2
 
         # Puts and gets in a batch have decoders of their own.
-        batch = tikv.BatchCommandsRequest(requests=[{"RawPut": put}] * 3 + [{"RawGet": raw_get}] * 3, request_ids=range(6))
+        requests = [{"RawPut": put}] * 3 + [{"RawGet": raw_get}] * 3
+        batch = tikv.BatchCommandsRequest(requests=requests, request_ids=range(6))
         batch.MergeFromString(UNKNOWN)
         responses = [one for part in stub.BatchCommands(iter([batch]), timeout=20) for one in part.responses]
         assert sorted(response.RawGet.value for response in responses) == [b""] * 3 + [b"v"] * 3
         assert client.store.metric(METRIC) == 9
 
         def warnings():
-            return [line for line in (folder / "unknown-fields" / "log").read_text().splitlines() if "does not know" in line]
+            lines = (folder / "unknown-fields" / "log").read_text().splitlines()
+            return [line for line in lines if "does not know" in line]
 
         wait_for("the warnings", lambda: len(warnings()) >= 3)
         names = ("RawPutRequest", "RawGetRequest", "BatchCommandsRequest")
