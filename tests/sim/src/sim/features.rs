@@ -110,6 +110,8 @@ features! {
     DeletingSwaps 40,
     /// An administrator has PD spread the leaders, peers or learners of key ranges.
     RangeJobs 25,
+    /// All replicas of a table are scanned after each operation, so that they keep its rows in their range caches.
+    HotScans 10,
 }
 
 impl Feature {
@@ -124,6 +126,7 @@ impl Feature {
         match self {
             Feature::CarelessClient => others.has(Feature::Transactions) || others.has(Tables),
             Feature::Ttl | Feature::DeletingSwaps => others.has(Raw),
+            Feature::HotScans => others.has(Tables),
             Feature::Keyspaces | Feature::IndexLookups => others.has(ApiV2) && others.has(Tables),
             Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup => others.has(ApiV2) || !others.has(Raw),
             Feature::NodeGc | Feature::CarelessGc => others.has(Feature::Gc),

@@ -138,7 +138,7 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         }
         InjectedBug::RangeCacheKeepsRacedLoad => &[Transactions, BackgroundPauses],
         InjectedBug::WriteTimesIgnoreWrites => &[Transactions],
-        InjectedBug::RangeCacheOutlivesPeer => &[ApiV2, Raw, Tables, Operators, Cores, Rebuilds],
+        InjectedBug::RangeCacheOutlivesPeer => &[ApiV2, Tables, HotScans, Rebuilds, Throttling, Operators, Rules],
         InjectedBug::RangeCacheOutlivesImport => &[ApiV2, Raw, Tables, Imports],
         InjectedBug::RangeCacheOutlivesDestruction => &[Tables, DestroyRange],
         InjectedBug::CorruptPeerLeads => &[Raw, Rules, SstCorruption],

@@ -103,6 +103,9 @@ impl Table {
                 let now = self.timestamp().await;
                 self.moments.borrow_mut().push(now);
                 Box::pin(self.operation(now)).await;
+                if self.history.plan.has(Feature::HotScans) {
+                    Box::pin(self.scan_all_replicas()).await;
+                }
                 count(&self.history.operations);
             }
             // The first table is the busiest, so that regions of the others can fall asleep.

@@ -1,8 +1,10 @@
 //! A table's scans and coprocessor requests.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use mvcc::raw::Checksum;
 use prost::Message as _;
 use proto::rpc::{CallContext, Status};
@@ -93,6 +95,17 @@ impl Table {
             cursor = upper;
         }
         Ok(())
+    }
+
+    /// Scans the table at each replica, as often as it takes to be cached. Does not wait for one that is cut off.
+    pub(super) async fn scan_all_replicas(&self) {
+        let now = self.timestamp().await;
+        let at_replica = async |replica| {
+            for _ in 0..3 {
+                drop(self.scan(now, Some(replica)).await);
+            }
+        };
+        drop(executor::timeout(Duration::from_millis(100), join_all((0..3).map(&at_replica))).await);
     }
 
     /// Checks the checksum of the table's first region at `now`. Uses the last result if the store confirms it.
