@@ -75,7 +75,7 @@ fn each_entry_becomes_one_row_or_goes_to_the_channel() {
         };
         let passes = |id: &i64| !is_filtered || *id >= 100;
         let filter = is_filtered.then(|| selection(vec![call(Sig::GeInt, INT, &[input(1), constant(Int(1000))])]));
-        // A limit or a TopN would start anew on each page.
+        // A limit or a TopN would restart on each page.
         let is_paged = on_entries.is_none() && prng.one_in(2);
         let plan = plan(is_common, on_entries, Vec::from_iter(filter));
         let mut request = Request { paging_size: if is_paged { 300 } else { 0 }, ..index_request(&plan) };
