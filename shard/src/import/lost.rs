@@ -5,11 +5,11 @@
 //! | The leader | A stranded follower requests a snapshot |
 //! | A peer, and no leader can be elected | A stranded peer requests a snapshot from each peer in turn |
 //! | Another voter | The leader transfers its leadership, and continues as a follower |
-//! | Only a learner | The leader requests a snapshot from the learner |
+//! | Only a learner, or a voter that refuses to lead | The leader requests a snapshot from it |
 //! | No peer | All peers *give up* the import for good. The leader skips it, and the others request snapshots. |
 //!
-//! No admin command follows an import until a leader has applied it. In the last two cases the region's peers and range
-//! are therefore still those of the entry, and no client has seen the import succeed.
+//! No admin command follows an import until a leader has applied it. If no voter has, the region's peers and range are
+//! therefore still those of the entry, and no client has seen the import succeed.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -47,9 +47,9 @@ pub(super) fn attempt_recovery(shard: &Rc<Shard>, import: ImportId, peer: &PeerS
         return;
     }
     let files = StagedFiles { ssts: paused.ingest.ssts.clone(), after: peer.meta.applied_index, ..Default::default() };
-    let (shard, term) = (shard.clone(), peer.raft.term());
+    let (shard, term, attempt) = (shard.clone(), peer.raft.term(), paused.attempts);
     executor::spawn_local(Class::Background, async move {
-        let is_lost = ask_peers(&shard, import.region, &others, &files).await;
+        let is_lost = ask_peers(&shard, import.region, &others, &files, attempt).await;
         let mut peers = shard.peers.borrow_mut();
         let paused = peers.get_mut(&import.region).and_then(|peer| peer.imports.paused.as_mut());
         if let Some(paused) = paused.filter(|paused| paused.pause == import.pause) {
@@ -83,9 +83,15 @@ pub(super) fn may_skip(shard: &Shard, peer: &PeerState, paused: &PausedImport) -
         || shard.ctx.config.is_injected(InjectedBug::ImportSkipsLostFile)
 }
 
-/// Asks the leader's `others` to give up, and returns whether all peers have. Requests a snapshot from a learner if
-/// only learners have applied the import.
-async fn ask_peers(shard: &Shard, region: RegionId, others: &[metapb::Peer], files: &StagedFiles) -> bool {
+/// Asks the leader's `others` to give up, and returns whether all peers have. Requests a snapshot from a peer that has
+/// applied the import, unless a transfer to one may still succeed.
+async fn ask_peers(
+    shard: &Shard,
+    region: RegionId,
+    others: &[metapb::Peer],
+    files: &StagedFiles,
+    attempt: usize,
+) -> bool {
     let ask = async |other: &metapb::Peer| {
         let progress = call(shard, StoreId(other.store_id), ImportPeerClient::give_up, files).await;
         let progress = progress.inspect_err(|status| {
@@ -97,11 +103,13 @@ async fn ask_peers(shard: &Shard, region: RegionId, others: &[metapb::Peer], fil
     if responses.iter().all(|(_, progress)| progress.has_given_up) {
         return give_up_on(shard, region, files, true).await.is_ok_and(|progress| progress.has_given_up);
     }
-    let applied = responses.iter().filter(|(_, progress)| progress.has_applied).map(|(other, _)| other);
-    if let Some(learner) = applied.min_by_key(|other| is_learner(other)).filter(|other| is_learner(other))
+    let donors: Vec<_> = responses.iter().filter(|(_, progress)| progress.has_applied).map(|(peer, _)| peer).collect();
+    // A voter refuses the transfer for good if it is stranded at a later import, since it then waits for this leader.
+    let may_transfer = attempt <= others.len() && !donors.iter().all(|donor| is_learner(donor));
+    if let Some(index) = attempt.checked_rem(donors.len()).filter(|_| !may_transfer)
         && let Ok(peer) = shard.peers.find(region)
         && peer.imports.is_stranded()
-        && let Some((store, request)) = peer.snapshot_request_to(learner.id)
+        && let Some((store, request)) = peer.snapshot_request_to(donors[index].id)
     {
         shard.ctx.transport.send_raft(store, request);
     }

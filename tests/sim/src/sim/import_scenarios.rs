@@ -126,6 +126,43 @@ impl Cluster {
         self.wait_until_imports_are_collected();
     }
 
+    /// Has a peer that lacks the files of one import take over from two that lack those of the next.
+    ///
+    /// # Panics
+    /// If the region does not serve again, or holds other pairs than those of the first import.
+    pub fn strand_peers_at_different_imports(mut self) {
+        let (client, order) = self.start_with_learners(3);
+        let (region, late) = (self.region_of(b"first"), order[2]);
+        let leader = *region.peers.iter().find(|peer| peer.store_id == self.store_of(order[0])).expect("a leader");
+        let import = |nodes: &[usize], uuid, pairs: Vec<_>| {
+            let stage = |index: &usize| self.stage_on(&client, *index, meta(&region, uuid), pairs.clone());
+            let mut staged: Vec<_> = nodes.iter().map(stage).collect();
+            let ssts = staged.remove(0).expect("a healthy node stages files");
+            let (importer, region) = (client.clone(), region.clone());
+            async move { importer.ingest(&region, leader, &ssts).await }
+        };
+        let first = import(&order, 1, pairs());
+        let second = import(&order[..2], 2, vec![("key-00".into(), "skipped".into())]);
+        // This peer notices its loss only once it leads.
+        self.sim.slow_pool(self.nodes[late].sim, RECOVERY_LIMIT / 4);
+        self.nodes[late].engines.truncate_external_files(Path::new(IMPORT_DIR));
+        assert_eq!(self.block_on(RECOVERY_LIMIT, first), CallResult::Done(()), "seed {}", self.seed);
+        self.sim.run_for(LOG_WRITE);
+
+        self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(LOG_WRITE));
+        self.sim.spawn_on(self.client, async move { drop(second.await) });
+        self.sim.run_for(LOG_WRITE / 2);
+        order[..2].iter().for_each(|index| self.nodes[*index].engines.truncate_external_files(Path::new(IMPORT_DIR)));
+        self.nodes.iter().for_each(|node| self.sim.disk(node.sim).slow(Duration::ZERO));
+        self.sim.run_for(RECOVERY_LIMIT / 8);
+        assert_eq!(self.must_get_leader().node, late, "seed {}: the leadership did not move", self.seed);
+        self.sim.slow_pool(self.nodes[late].sim, Duration::ZERO);
+
+        self.must_put(&client, "last", RECOVERY_LIMIT);
+        self.must_hold(&client, &pairs(), &"two imports");
+        self.wait_until_imports_are_collected();
+    }
+
     /// Imports pairs while two replicas are corrupt and the third is down.
     ///
     /// # Panics

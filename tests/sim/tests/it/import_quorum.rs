@@ -28,3 +28,8 @@ fn a_skipped_import_is_detected() {
 fn an_import_does_not_strand_the_only_intact_replica() {
     (0..3).for_each(|seed| cluster(seed, None).import_without_the_intact_replica());
 }
+
+#[test]
+fn peers_that_are_stranded_at_different_imports_recover() {
+    (0..3).for_each(|seed| cluster(seed, None).strand_peers_at_different_imports());
+}
