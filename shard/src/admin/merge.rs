@@ -286,9 +286,12 @@ pub(crate) fn check_merge(shard: &Rc<Shard>, region: RegionId, ready: &mut Ready
         return;
     };
     if epoch_of(&target.meta.region) == epoch_of(&expected) {
-        if request_fence(shard, target, is_stuck(shard, source)) && target.is_leader() {
+        let is_stuck = is_stuck(shard, source);
+        let target = peers.get_mut(&target_id).expect("the target was found above");
+        if request_fence(shard, target, is_stuck) && target.is_leader() {
             return;
         }
+        let [source, target] = [region, target_id].map(|id| peers.get(&id).expect("both were found above"));
         let can_propose = target.is_leader() && target.role.readable && target.phase == Phase::Serving;
         if can_propose && target.merging.parked.is_empty() && !target.is_merging() {
             let request = raft_cmdpb::AdminRequest {

@@ -40,8 +40,8 @@ pub(super) fn is_stuck(shard: &Shard, source: &PeerState) -> bool {
 }
 
 /// Asks for a fence if the source `is_stuck` or `target` awaits a repair: a merge could join the last intact replica of
-/// one region to a corrupt one of the other. `target` has the epoch that the merge names. Returns whether it asked.
-pub(super) fn request_fence(shard: &Shard, target: &PeerState, is_stuck: bool) -> bool {
+/// one region to a corrupt one of the other. `target` has the epoch that the merge names. Returns whether one is due.
+pub(super) fn request_fence(shard: &Shard, target: &mut PeerState, is_stuck: bool) -> bool {
     let is_wanted = is_stuck || (target.is_under_repair() && target.meta.region.peers.len() > 1);
     let is_committed = !target.merging.parked.is_empty();
     // A flashback admits CommitMerge but no fence, and its client finishes it only once the source serves again.
@@ -51,13 +51,15 @@ pub(super) fn request_fence(shard: &Shard, target: &PeerState, is_stuck: bool) -
     }
     if target.is_leader() {
         shard.inbox.push(MergeInput::Fence { target: target.meta.region_id(), epoch: epoch_of(&target.meta.region) });
-    } else if let Some(leader) = target.leader_peer() {
+    } else if let Some(leader) = target.leader_peer()
+        && target.take_fence_request(&shard.ctx)
+    {
         target.send_extra(&shard.ctx, leader, ExtraMessageType::MsgWantRollbackMerge, false);
     }
     true
 }
 
-/// Fences all merges into `target` at `epoch`, if this shard leads it. After a failure, the next check asks again.
+/// Fences all merges into `target` at `epoch`, if this shard leads it. After a failure, a later check asks again.
 pub(crate) fn step_fence(shard: &Rc<Shard>, target: RegionId, epoch: RegionEpoch) {
     let shard = shard.clone();
     executor::spawn_local(Class::Raft, async move {
@@ -86,9 +88,10 @@ async fn review(host: &CoreHost, source: RegionId, target: RegionId) -> Result<b
     let Some(state) = state.filter(names_target) else { return Ok(may_migrate) };
     let commit = state.commit;
     let read_target = async move |shard: Rc<Shard>| {
-        let peer = shard.peers.find(target)?;
+        let mut peers = shard.peers.borrow_mut();
+        let peer = peers.get_mut(&target).ok_or(RegionError::RegionNotFound(target))?;
         if state.target.as_ref().map(epoch_of) == Some(epoch_of(&peer.meta.region)) {
-            request_fence(&shard, &peer, is_stuck);
+            request_fence(&shard, peer, is_stuck);
         }
         Ok(must_roll_back(&peer.meta, &state))
     };

@@ -203,13 +203,14 @@ impl PeerState {
         }
     }
 
-    /// Ticks a peer that is or may be removed, which probes the others once per election timeout.
+    /// Ticks a peer that is or may be removed, which probes the others once per election timeout and backoff.
     pub(crate) fn tick_removal(&mut self, ctx: &ShardContext) {
-        self.removal.removal_probe_ticks = self.removal.removal_probe_ticks.saturating_sub(1);
+        let pause = ctx.config.raft.election_ticks + self.backoff_ticks(ctx);
+        self.removal.removal_probe_ticks = self.removal.removal_probe_ticks.saturating_sub(1).min(pause);
         if self.removal.removal_probe_ticks > 0 {
             return;
         }
-        self.removal.removal_probe_ticks = ctx.config.raft.election_ticks;
+        self.removal.removal_probe_ticks = pause;
         self.probe_peers(ctx);
     }
 
@@ -226,6 +227,7 @@ impl PeerState {
                 ..Message::default()
             };
             if let Some((to, message)) = self.envelope(&probe) {
+                add(&ctx.metrics.raft_sent_total, 1);
                 ctx.transport.send_raft(to, message);
             }
         }

@@ -12,6 +12,7 @@ use raftstore::Committed;
 use crate::beacon::Promise;
 use crate::peer::apply_hash::{HashCheckpoints, PeerHashes};
 use crate::peer::comparison::CompareSession;
+use crate::peer::cut_off::FenceRequests;
 use crate::peer::force::Force;
 use crate::peer::hibernation::Hibernation;
 use crate::peer::import::PeerImports;
@@ -203,6 +204,8 @@ pub(crate) struct MergeProgress {
     pub(crate) ticks: u32,
     /// The number of checks that made no progress.
     pub(crate) checks: u32,
+    /// This target's requests to its leader for a fence.
+    pub(crate) fence_requests: FenceRequests,
     /// While this target waits for its source: the CommitMerge entry and the committed entries after it.
     pub(crate) parked: Vec<Committed>,
     /// This target's source was destroyed on this node. Only a snapshot can advance it, and its group may be gone.
@@ -230,6 +233,7 @@ impl MergeProgress {
             prepared_at,
             ticks,
             checks,
+            fence_requests: _,
             parked,
             is_stranded,
             next_snapshot_request,

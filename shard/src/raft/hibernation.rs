@@ -144,6 +144,10 @@ pub(super) fn step_extra(
     }
     match message.extra_msg.as_ref().map(ExtraMessage::r#type) {
         Some(ExtraMessageType::MsgRegionWakeUp) => {
+            // The caller takes this peer for its leader, so it knows no later term.
+            if peer.sleeps_through(&shard.ctx, from.id, peer.raft.term()) {
+                return;
+            }
             wake(shard, peer);
             peer.hibernation.postpone();
             peer.raft.handle(RaftInput::Ping);

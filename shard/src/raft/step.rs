@@ -161,7 +161,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if peer.phase != Phase::Serving || message.from != from.id || peer.meta.region.peers.len() == 1 {
         return;
     }
-    if message.msg_type() == MessageType::MsgRequestPreVote && peer.sleeps_through(&shard.ctx, &message) {
+    if message.msg_type() == MessageType::MsgRequestPreVote && peer.sleeps_through(&shard.ctx, from.id, message.term) {
         return;
     }
     peer.end_backoff();

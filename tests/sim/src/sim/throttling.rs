@@ -7,6 +7,7 @@ use bytes::Bytes;
 use engine::Engine;
 use futures_util::future::join_all;
 use mvcc::Cf;
+use proto::metapb::PeerRole;
 use server::EngineSource as _;
 
 use super::backup_client::{self, Mode, Selection, StorageFaults};
@@ -166,6 +167,51 @@ impl Cluster {
         self.submit_until(6 * SETTLE, &operators::merge(source, target), |pause| self.sim.run_until(pause, is_merged));
         self.must_put(&client, "first", SETTLE);
         assert!(is_merged(), "seed {}: the merge was not prepared", self.seed);
+    }
+
+    /// A learner applies PrepareMerge, but is cut from the target's leader and so misses CommitMerge. If it
+    /// `misses_election`, it does not know that leader either. Returns the messages of 90 election timeouts.
+    ///
+    /// # Panics
+    /// If the learner does not catch up once the link is back.
+    pub fn cut_learner_from_merge(mut self, misses_election: bool) -> u64 {
+        self.replicas = 3;
+        for shard in self.nodes.iter_mut().map(|node| &mut node.config.shard) {
+            (shard.merges, shard.merge_timeout) = (true, SETTLE);
+        }
+        self.start_hibernating();
+        self.add_learner_rule();
+        self.run_until_ok(RECOVERY_LIMIT, |views| match views.iter().all(|view| view.region_of(b"").is_some()) {
+            true => Ok(()),
+            false => Err("a node has no peer".into()),
+        });
+        self.run_for(SETTLE);
+        self.split_at(b"m", RECOVERY_LIMIT);
+        let (source, target) = (self.region_of(b""), self.region_of(b"z"));
+        let nodes_with = |role| {
+            let is_on =
+                |node| source.peers.iter().any(|p| (p.store_id, p.role()) == (self.serving_store_of(node), role));
+            Vec::from_iter((0..self.nodes.len()).filter(|node| is_on(*node)))
+        };
+        let (voters, learner) = (nodes_with(PeerRole::Voter), nodes_with(PeerRole::Learner)[0]);
+        self.ensure_leader_on(b"", voters[0]);
+        self.ensure_leader_on(b"z", voters[if misses_election { 2 } else { 1 }]);
+        self.assert_hibernates();
+        self.sim.partition(self.nodes[voters[1]].sim, self.nodes[learner].sim);
+        self.ensure_leader_on(b"z", voters[1]);
+        let has_source = |node: usize| self.views()[node].regions().iter().any(|region| region.id == source.id);
+        let merge = operators::merge(source.id, target.id);
+        self.submit_until(SETTLE, &merge, |pause| self.sim.run_until(pause, || !has_source(voters[1])));
+        self.run_for(2 * SETTLE + 60 * self.election_timeout());
+        let before = self.shard_metric("raft_sent_total");
+        self.run_for(90 * self.election_timeout());
+        let sent = self.shard_metric("raft_sent_total") - before;
+        assert_eq!([voters[1], learner].map(has_source), [false, true], "seed {}: nodes with the source", self.seed);
+        self.sim.heal_all();
+        self.run_for(SETTLE);
+        assert!(!has_source(learner), "seed {}: the learner has not merged", self.seed);
+        self.assert_hibernates();
+        sent
     }
 
     /// No file operation of the node ends for 30 s. Returns PD's list of stores at the end of that time.

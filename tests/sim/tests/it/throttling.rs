@@ -75,3 +75,12 @@ fn a_merge_that_a_cut_link_prevents_wakes_no_peer() {
 fn a_prepared_merge_ends_although_its_leaders_are_cut_from_each_other() {
     (0..3).for_each(|seed| cluster(seed, 3, None).cut_link_during_merge());
 }
+
+#[test]
+fn a_learner_that_is_cut_from_a_merge_backs_off() {
+    for (seed, misses_election) in [(0, false), (1, false), (0, true), (1, true)] {
+        // Each of about ten rounds has six probes, a call and a request for a fence.
+        let sent = cluster(seed, 4, None).cut_learner_from_merge(misses_election);
+        assert!(sent <= 100, "seed {seed}, misses_election {misses_election}: {sent} messages");
+    }
+}
