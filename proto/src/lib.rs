@@ -96,6 +96,8 @@ packages! {
     replication_modepb = "replication_modepb";
     /// Resource groups and their token buckets.
     resource_manager = "resource_manager";
+    /// The metering service of Top SQL.
+    resource_usage_agent = "resource_usage_agent";
     /// The TiKV service.
     tikvpb = "tikvpb";
     /// The plans and results inside [`coprocessor`] requests and responses.
