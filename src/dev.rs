@@ -27,6 +27,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The cores of a small node. Each preallocates three log segments and 8 MiB of reserve files.
 const SMALL_CORES_MAX: usize = 2;
+/// The settings of a new cluster. Its nodes share one disk with other programs, so by default PD would place no replica
+/// while those fill four fifths of it.
+const PD_SETTINGS: &str = "schedule.low-space-ratio = 0.999\n";
 
 struct Process {
     name: String,
@@ -168,6 +171,10 @@ async fn start_pds(
     }
     let members = ports.iter().enumerate().map(|(index, port)| format!("{}=127.0.0.1:{port}", member_name(index)));
     let cluster = members.collect::<Vec<_>>().join(",");
+    let (settings, is_new) = (data_dir.join("initial-pd-settings.toml"), size.stored_nodes == 0);
+    if is_new {
+        std::fs::write(&settings, PD_SETTINGS).with_context(|| format!("failed to create {}", settings.display()))?;
+    }
     let mut pds = Vec::new();
     for (index, port) in ports.iter().enumerate() {
         let mut command = Command::new(binary);
@@ -178,12 +185,17 @@ async fn start_pds(
         if ports.len() > 1 {
             command.args(["--initial-cluster", &cluster]);
         }
+        if is_new {
+            command.arg("--config").arg(&settings);
+        }
         if args.allow_buffered {
             command.arg("--allow-buffered");
         }
         command.args(config.tls().flags()).envs(config.security_variables()?);
         pds.push(launch(member_name(index), command, ports.len() > 1, children).await?);
     }
+    // The members have read the file, and would ignore an edit.
+    drop(std::fs::remove_file(settings));
     Ok(pds)
 }
 

@@ -2,9 +2,10 @@
 
 import itertools
 import shutil
+import subprocess
 import tempfile
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Callable
 
@@ -14,9 +15,8 @@ pytest.register_assert_rewrite("client.answers")
 
 from client.calls import prewrite, put
 from client.cluster import Client, Cluster
-from client.process import dev
-
-KEPT = pytest.StashKey()
+from client.ctl import Ctl
+from client.process import dev, tail
 
 
 @pytest.fixture(scope="session")
@@ -24,16 +24,20 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
     """Where all clusters of the session are. If a test fails their logs are kept."""
     folder = Path(tempfile.mkdtemp(prefix="basalt-python-"))
     yield folder
-    if request.session.testsfailed:
-        request.config.stash[KEPT] = folder
-    else:
+    if not request.session.testsfailed:
         shutil.rmtree(folder)
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    folder = terminalreporter.config.stash.get(KEPT, None)
-    if folder:
-        terminalreporter.write_line(f"the clusters' logs are {folder}/*/log")
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Adds the ends of the newest logs to the report of a failure, which is all that CI keeps."""
+    report = yield
+    if report.failed:
+        folders = [path for name, path in getattr(item, "funcargs", {}).items() if name in ("folder", "tmp_path")]
+        logs = [log for folder in folders for name in ("log", "*.log", "*/log") for log in folder.glob(name)]
+        for log in sorted(filter(Path.is_file, logs), key=lambda log: log.stat().st_mtime)[-2:]:
+            report.sections.append((f"the end of {log}", tail(log, 25)))
+    return report
 
 
 @pytest.fixture(scope="session")
@@ -46,6 +50,12 @@ def start(folder: Path) -> Callable:
             cluster = Cluster(about, api_version)
             try:
                 yield cluster
+            except Exception:
+                # No log says why PD does nothing.
+                with suppress(subprocess.TimeoutExpired):
+                    health = Ctl(cluster.pd_address).run("health")
+                    print(f"basalt ctl health of {name}:\n{health.stdout}{health.stderr}")
+                raise
             finally:
                 cluster.close()
 

@@ -50,8 +50,6 @@ def place(tmp_path):
 
 
 def wait_for_replicas(cluster):
-    cluster.http("config", {"low-space-ratio": 0.999})
-
     def is_replicated(region):
         return [peer["role_name"] for peer in region["peers"]] == ["Voter"] * 3 and not region.get("pending_peers")
 

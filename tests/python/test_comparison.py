@@ -50,7 +50,6 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         ctl("put", "dropped", "old")
         ctl("put", "kept", "v" * 100_000)
         ctl = Ctl(cluster.pd_address)
-        ctl("config", "set", "low-space-ratio", "0.999")
         wait_for("three replicas", lambda: ctl.run("health").returncode == 0)
         lead_from_first_node(cluster)
         odd, good, _ = (store.id for store in cluster.stores)
@@ -132,7 +131,6 @@ def place_on(cluster, leader, *followers):
 def test_a_snapshot_carries_the_ranges_that_its_sender_has_destroyed(start):
     with start("carried", nodes=3, config=CONFIG) as cluster:
         ctl, txn = Ctl(cluster.pd_address), Ctl(cluster.pd_address, "--txn")
-        ctl("config", "set", "low-space-ratio", "0.999")
         sender, missed, receiver = (store.id for store in cluster.stores)
         for store in sender, missed, receiver:
             ctl("store", "label", str(store), f"name=s{store}")

@@ -59,7 +59,6 @@ def flip_bit(path, offset):
 def flushed_mark(start, folder, name, nodes):
     """Fills and stops a cluster. Returns the first node's SST with the marked value, and an offset in that value."""
     with start(name, nodes=nodes, keeps_data=True) as cluster:
-        cluster.http("config", {"low-space-ratio": 0.999})
         wait_for("all voters", lambda: [peer.role for peer in cluster.place(b"").region.peers] == [0] * nodes)
         wait_for("the write", lambda: is_empty(cluster.client(b"").ask(batch_put())))
         wait_for("its apply", lambda: reads_mark(client_at(cluster, cluster.stores[0]).using(replica_read=True)))

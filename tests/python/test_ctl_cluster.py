@@ -111,7 +111,6 @@ def test_health_passes_a_hung_pd_address_and_names_an_unreachable_pd(cluster):
 def test_health_and_stores_show_a_killed_and_a_hung_node(start):
     with start("ctl-three", nodes=3) as cluster:
         ctl = Ctl(cluster.pd_address)
-        ctl("config", "set", "low-space-ratio", "0.999")
         wait_for("a healthy cluster", lambda: not problems(ctl))
         assert ctl("health").endswith("the cluster is healthy\n")
         [region] = ctl.json("regions")

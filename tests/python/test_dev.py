@@ -48,6 +48,15 @@ def test_a_cluster_is_ready_with_its_replicas_and_restarts_with_all_nodes(tmp_pa
     assert all(text in log for text in ["--nodes starts 2 of 3", " process=node-3\n", " process=pd\n"])
 
 
+def test_only_a_new_cluster_gets_the_low_space_ratio_of_a_shared_disk(tmp_path):
+    for expected in 0.999, 0.9:
+        with dev(tmp_path, cores=None, keeps_data=True) as about:
+            with urllib.request.urlopen(f"http://{about['pd']}/pd/api/v1/config/schedule", timeout=30) as response:
+                assert json.load(response)["low-space-ratio"] == expected
+            Ctl(about["pd"])("config", "set", "low-space-ratio", "0.9")
+    assert "stored settings" not in (tmp_path / "log").read_text()
+
+
 @contextmanager
 def started(folder, *flags, **streams):
     command = [binary(), "dev", "--die-with-parent", "--allow-buffered", "--data-dir", folder, *flags]

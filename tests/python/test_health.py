@@ -30,7 +30,6 @@ def test_evictions_and_pauses_show_everywhere_until_they_end(cluster):
     pd, store = cluster.pd_address, str(cluster.stores[0].id)
     ctl = Ctl(pd)
     ctl("config", "set", "max-replicas", "1")
-    ctl("config", "set", "low-space-ratio", "0.999")
     ctl("scheduler", "add", "evict-leader-scheduler", store)
     ctl("scheduler", "pause", "balance-region-scheduler", "600")
     cluster.http("checker/merge", {"delay": 600})

@@ -1,4 +1,4 @@
-"""A node whose file system really runs out of space. Needs root, to mount a tmpfs."""
+"""Nodes whose file system really runs out of space. Needs root, to mount a tmpfs."""
 
 import itertools
 import os
@@ -8,7 +8,9 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from client.cluster import Cluster
+from client.ctl import Ctl
 from client.patience import wait_for
+from client.process import dev
 from client.protos import kv
 from client.servers import start_node, start_pd
 
@@ -60,13 +62,18 @@ class Node:
 
 
 @pytest.fixture
-def node(tmp_path, request):
+def disk(tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=96m", "tmpfs", disk], check=False).returncode:
         pytest.skip("mounting a tmpfs needs root")
+    yield disk
+    subprocess.run(["umount", disk], check=True)
+
+
+@pytest.fixture
+def node(tmp_path, disk, request):
     with ExitStack() as stack:
-        stack.callback(subprocess.run, ["umount", disk], check=True)
         yield Node(stack, tmp_path, CONFIG + getattr(request, "param", "basalt.replay-cap = '8MiB'"))
 
 
@@ -140,3 +147,11 @@ def test_start_without_reserve_files_waits_for_space(node):
     (node.disk / "ballast").unlink()
     node.connect()
     assert node.get(b"k") == b"v"
+
+
+def test_a_local_cluster_gets_its_replicas_on_a_disk_that_others_have_nearly_filled(disk):
+    (disk / "ballast").write_bytes(bytes(78 * MIB))
+    config = 'storage.reserve-space = 0\nbasalt.log-segment-size = "1MiB"\n'
+    with dev(disk / "cluster", nodes=3, cores=1, config=config) as about:
+        [region] = Ctl(about["pd"]).json("region")["regions"]
+        assert [peer["role_name"] for peer in region["peers"]] == ["Voter"] * 3

@@ -38,7 +38,7 @@ def test_a_held_lock_counts_as_lock_wait(client, key):
 
 def test_stopped_followers_count_as_replication_and_a_busy_key_as_latch_wait(start, key):
     with start("stages", nodes=3, cores=1, config=CONFIG) as cluster:
-        cluster.http("config", {"low-space-ratio": 0.999, "leader-schedule-limit": 0})
+        cluster.http("config", {"leader-schedule-limit": 0})
         wait_for("three replicas", lambda: is_whole(cluster))
 
         def is_attributed() -> bool:

@@ -27,8 +27,9 @@ def binary() -> Path:
     return path
 
 
-def _tail(log: Path) -> str:
-    return "\n".join(log.read_text(errors="replace").splitlines()[-40:])
+def tail(log: Path, lines: int = 40) -> str:
+    """The end of a log."""
+    return "\n".join(log.read_text(errors="replace").splitlines()[-lines:])
 
 
 def _ready(process: subprocess.Popen, log: Path) -> dict:
@@ -36,7 +37,7 @@ def _ready(process: subprocess.Popen, log: Path) -> dict:
     readable, _, _ = select.select([process.stdout], [], [], READY_SECONDS)
     line = process.stdout.readline() if readable else b""
     if not line:
-        raise RuntimeError(f"basalt was not ready within {READY_SECONDS} s:\n{_tail(log)}")
+        raise RuntimeError(f"basalt was not ready within {READY_SECONDS} s:\n{tail(log)}")
     return json.loads(line)["ready"]
 
 
@@ -51,7 +52,7 @@ def _end(process: subprocess.Popen, log: Path) -> None:
     finally:
         process.stdout.close()
     if code != 0:
-        raise RuntimeError(f"basalt dev ended with {code}:\n{_tail(log)}")
+        raise RuntimeError(f"basalt dev ended with {code}:\n{tail(log)}")
 
 
 @contextmanager
