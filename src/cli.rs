@@ -83,6 +83,7 @@ pub struct DevArgs {
 
 /// The arguments of `basalt perf`.
 #[derive(clap::Args)]
+#[group(skip)]
 pub struct PerfArgs {
     /// The TLS flags.
     #[command(flatten)]
