@@ -108,7 +108,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim throttled-test soak bitflips faults tiup-test fuzz dist-test audit
+.PHONY: sim throttled-test cloud-test soak bitflips faults tiup-test fuzz dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -120,6 +120,10 @@ sim:
 throttled-test: build
 	export BASALT_TEST_CORES=$(or $(CORES),4) BASALT_BASALT__BACKGROUND_IO_MAX_BYTES_PER_SEC=$(or $(BUDGET),8MiB); \
 		(. scripts/lib.sh && nextest --package basalt-wire --test it); wire=$$?; scripts/python.sh && exit $$wire
+
+## Backups on the emulators of Azure Blob Storage and GCS. WHAT selects backends, commands or tpcc. Needs Go and conda.
+cloud-test:
+	scripts/cloud.sh $(WHAT) $(if $(filter tpcc,$(WHAT)),$(TIDB_FLAGS))
 
 ## client-go on three nodes with restarts and kills, checked against a model. MINUTES (30), SEED, SOAK_FLAGS (-h). Needs Go.
 soak:

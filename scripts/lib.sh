@@ -12,6 +12,29 @@ step() {
   echo "== $name: $((SECONDS - started)) s"
 }
 
+# build_once FILE NAME COMMAND...: unless FILE exists, runs the command, which fills the directory in its last
+# argument, and renames that to FILE's directory. Concurrent runs wait for each other.
+build_once() (
+  directory=$(dirname "$1")
+  exec 9>"$directory.lock"
+  flock 9
+  [ ! -x "$1" ] || exit 0
+  rm -rf "$directory.partial" "$directory"
+  step "build $2" "${@:3}" "$directory.partial"
+  mv "$directory.partial" "$directory"
+)
+
+# npm_install PACKAGE@VERSION...: installs the packages into the cache, unless they are there. Prints their node_modules.
+npm_install() (
+  prefix=$BASALT_CACHE/npm-$(echo "$*" | cksum | cut -d' ' -f1)
+  exec 9>"$prefix.lock" && flock 9 || exit
+  if [ ! -e "$prefix/complete" ]; then
+    mkdir -p "$prefix"
+    npm install --silent --ignore-scripts --no-audit --no-fund --prefix "$prefix" "$@" >&2 && touch "$prefix/complete" || exit
+  fi
+  echo "$prefix/node_modules"
+)
+
 # Builds target/release/basalt. Selecting feature-set gives it the features of the whole workspace.
 build_basalt() {
   cargo build --release --package feature-set --package basalt --bin basalt

@@ -59,13 +59,7 @@ lint_javascript() {
     echo "SKIPPED: biome and tsc, since npm is not installed"
     return
   fi
-  tools=$BASALT_CACHE/npm-$(echo "${npm_packages[*]}" | cksum | cut -d' ' -f1)
-  if [ ! -e "$tools/complete" ]; then
-    mkdir -p "$tools"
-    npm install --silent --ignore-scripts --no-audit --no-fund --prefix "$tools" "${npm_packages[@]}"
-    touch "$tools/complete"
-  fi
-  tools=$tools/node_modules
+  tools=$(npm_install "${npm_packages[@]}")
   "$tools/.bin/biome" lint --error-on-warnings "$@"
   "$tools/.bin/tsc" --noEmit --allowJs --checkJs --strict --allowUmdGlobalAccess --target es2022 --module es2022 \
     --lib es2022,dom "$@" pd/console/types.d.ts "$tools/uplot/dist/uPlot.d.ts"

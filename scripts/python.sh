@@ -24,4 +24,4 @@ binary=${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}
 environment=$(python_environment tests/python/requirements.txt)
 
 BASALT_BIN=$(realpath "$binary") PYTHONDONTWRITEBYTECODE=1 \
-  exec "$environment/bin/python" -m pytest -c tests/python/pytest.ini --rootdir tests/python --ignore tests/monitoring --ignore tests/console --ignore tests/scripts -q "$@"
+  exec "$environment/bin/python" -m pytest -c tests/python/pytest.ini --rootdir tests/python --ignore tests/cloud --ignore tests/monitoring --ignore tests/console --ignore tests/scripts -q "$@"

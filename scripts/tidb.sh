@@ -18,6 +18,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
+. scripts/emulators.sh
 
 module=github.com/pingcap/tidb
 version=$(awk -v module="$module" '$1 == module { print $2; exit }' tests/tidb/go.mod)
@@ -33,18 +34,6 @@ export BASALT_TIDB_ALIASED
 export BASALT_GO_TPC=$BASALT_CACHE/go-tpc-$tpc_version/go-tpc
 BASALT_TICDC=$BASALT_CACHE/ticdc-$(awk '$2 == "github.com/pingcap/tiflow" { print $3 }' tests/ticdc/go.mod)/cdc
 export BASALT_TICDC
-
-# build_once FILE NAME COMMAND...: unless FILE exists, runs the command, which fills the directory in its last
-# argument, and renames that to FILE's directory. Concurrent runs wait for each other.
-build_once() (
-  directory=$(dirname "$1")
-  exec 9>"$directory.lock"
-  flock 9
-  [ ! -x "$1" ] || exit 0
-  rm -rf "$directory.partial" "$directory"
-  step "build $2" "${@:3}" "$directory.partial"
-  mv "$directory.partial" "$directory"
-)
 
 go_build() {
   GOGC=600 go -C tests/tidb build -tags codes -gcflags=all=-dwarf=false \
@@ -92,7 +81,7 @@ build_tpc() {
 
 # run PACKAGE [OPTION...]: runs a Python package of tests/tidb.
 run() {
-  PYTHONPATH=tests/tidb PYTHONDONTWRITEBYTECODE=1 exec "$python" -u -m "$@"
+  PYTHONPATH=tests/tidb:tests/python PYTHONDONTWRITEBYTECODE=1 exec "$python" -u -m "$@"
 }
 
 command=${1:-}
@@ -141,6 +130,9 @@ fi
 if [[ " $* " == *" ticdc_tpcc "* || " $* " == *" ticdc "* ]]; then
   build_once "$BASALT_TICDC" "TiCDC $release" build_ticdc
 fi
+
+[[ " $* " != *"_azure "* ]] || install_azurite
+[[ " $* " != *"_gcs "* ]] || install_fake_gcs
 
 if [ "$command" = backup ] && conda_install seaweedfs "$seaweedfs_version"; then
   export BASALT_WEED=$BASALT_CACHE/seaweedfs-$seaweedfs_version/bin/weed

@@ -1,4 +1,4 @@
-"""Backs clusters up and restores them into others, with br and with Basalt's commands, in a directory and in S3."""
+"""Backs clusters up and restores them into others, with br and with Basalt's commands, in directories and buckets."""
 
 from __future__ import annotations
 
@@ -30,6 +30,9 @@ SCENARIOS = {
 SNAPSHOTS = [name for name in SCENARIOS if name != "quick"]
 CHANGES = (changes.br_log, changes.br_log_tpcc, changes.commands_log_tpcc, changes.ticdc_tpcc)
 SCENARIOS.update({scenario.__name__: scenario for scenario in CHANGES})
+for storage in "azure", "gcs":
+    for scenario in changes.br_log_tpcc, changes.commands_log_tpcc:
+        SCENARIOS[f"{scenario.__name__}_{storage}"] = partial(scenario, storage=storage)
 
 
 def parse_options() -> argparse.Namespace:
@@ -38,6 +41,7 @@ def parse_options() -> argparse.Namespace:
     add("scenarios", nargs="*", help=f"any of {', '.join(SCENARIOS)}; by default, those of snapshots")
     add("--accounts", type=int, default=4000, help="accounts of the bank, of 1 KiB each")
     add("--warehouses", type=int, default=1, help="size of TPC-C")
+    add("--fault-seconds", type=int, default=45, help="length of each of the two rounds of faults under TPC-C, or 0")
     add("--seed", type=int, default=1, help="seed of the transfers")
     options = parser.parse_args()
     if unknown := set(options.scenarios) - set(SCENARIOS):

@@ -6,24 +6,20 @@ import json
 import os
 import re
 import time
-from argparse import Namespace
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 
 from harness.cluster import Cluster, http, running, tidb_program
 from harness.process import HOST, Process, free_port, wait_until
 from workloads.checks import check_tables, expect, tables
 from workloads.faults import Faults
-from workloads.oltp import LOAD_SECONDS, check_tpcc, go_tpc
+from workloads.oltp import check_tpcc, go_tpc
 
 from .bank import DATABASE
 from .methods import KEY
 from .scenarios import check_no_secrets
-from .site import Site
-from .tools import ENVIRONMENT, SECONDS, basalt, br, started
-
-FAULT_SECONDS = 45
+from .site import Service, Site
+from .tools import SECONDS, basalt, br, program, started
 
 
 def _now(cluster: Cluster) -> int:
@@ -43,7 +39,7 @@ def _wait_for_checkpoint(site: Site, cluster: Cluster, ts: int) -> None:
 
 def _br_task(site: Site, cluster: Cluster, verb: str, *flags: object) -> None:
     words = [tidb_program("br"), "log", verb, "--pd", cluster.pd_addresses, "--task-name", "test", *flags]
-    Process(site.unique(f"br-log-{verb}"), site.directory, words, ENVIRONMENT).run(SECONDS)
+    program(site, f"br log {verb}", words).run(SECONDS)
 
 
 def br_log(site: Site) -> None:
@@ -80,71 +76,70 @@ def _digests(cluster: Cluster, ts: int | None = None) -> dict[str, tuple[str, ..
         return {name: session.rows(query.format(columns[name], name))[0] for name in columns}
 
 
-def _check_copy(cluster: Cluster, size: Namespace, digests: dict[str, tuple[str, ...]]) -> None:
+def _check_copy(site: Site, cluster: Cluster, digests: dict[str, tuple[str, ...]]) -> None:
     expect("the counts and checksums", _digests(cluster), digests)
-    check_tpcc(cluster, size)
+    check_tpcc(cluster, site.tpcc_size)
     with cluster.session("tpcc") as session:
         check_tables(session)
 
 
-@contextmanager
-def _tpcc_source(site: Site) -> Iterator[tuple[Cluster, Namespace]]:
-    """A new cluster with TPC-C's data, whose regions can migrate between cores."""
-    size = Namespace(warehouses=site.options.warehouses, threads=2)
-    with running(replace(site.layout, cores=max(2, site.layout.cores))) as cluster:
-        go_tpc(cluster, size, "prepare", "--no-check").run(LOAD_SECONDS)
-        yield cluster, size
+def _load(site: Site) -> Process:
+    return go_tpc(site.tpcc, site.tpcc_size, "run", "--time", f"{SECONDS}s", "--ignore-error")
 
 
-def _inject_faults(site: Site, cluster: Cluster, load: Process) -> None:
-    with cluster.session("tpcc") as session:
+def _commit_orders(site: Site, load: Process) -> None:
+    """Lets the load run for a while, under faults unless they are turned off."""
+    with site.tpcc.session("tpcc") as session:
         orders = "select sum(d_next_o_id) from district"
         before = int(session.value(orders))
-        Faults(cluster, session, site.options.seed).inject_during(load, FAULT_SECONDS)
-        load.wait_until("to commit orders", lambda: int(session.value(orders)) > before + 10)
+        if seconds := site.options.fault_seconds:
+            Faults(site.tpcc, session, site.options.seed).inject_during(load, seconds)
+        load.wait_until("to commit orders", lambda: int(session.value(orders)) > before + 50)
         print(f"tpcc: {int(session.value(orders)) - before} new orders")
 
 
-def _log_tpcc(site: Site, cluster: Cluster, size: Namespace) -> tuple[int, dict[str, tuple[str, ...]]]:
-    """Runs TPC-C under faults, at first without S3. Returns a moment that the log has, and its digests."""
-    with started(go_tpc(cluster, size, "run", "--time", f"{SECONDS}s", "--ignore-error")) as load:
-        site.s3.gateway.kill()
-        _inject_faults(site, cluster, load)
-        wait_until("a report of the outage", lambda: _status(site, cluster)["errors"])
-        site.s3.start_gateway()
-        _inject_faults(site, cluster, load)
+def _log_tpcc(site: Site, service: Service) -> tuple[int, dict[str, tuple[str, ...]]]:
+    """Runs TPC-C, at first without the storage. Returns a moment that the log has, and its digests."""
+    cluster = site.tpcc
+    with started(_load(site)) as load:
+        with service.outage():
+            _commit_orders(site, load)
+            wait_until("a report of the outage", lambda: time.sleep(1) or _status(site, cluster)["errors"])
+        _commit_orders(site, load)
         ts = _now(cluster)
         _wait_for_checkpoint(site, cluster, ts)
-    check_no_secrets(cluster)
+    check_no_secrets(cluster, service)
     return ts, _digests(cluster, ts)
 
 
-def br_log_tpcc(site: Site) -> None:
-    log, full = site.new_prefix(), site.new_prefix()
+def br_log_tpcc(site: Site, storage: str = "s3") -> None:
+    service, cluster = getattr(site, storage), site.tpcc
+    log, full = service.url(site.unique("log")), service.url(site.unique("full"))
     keys = ["--log.crypter.method", "aes256-ctr", "--log.crypter.key", KEY]
-    with _tpcc_source(site) as (cluster, size):
-        _br_task(site, cluster, "start", "--storage", log, *keys)
-        br(site, cluster, "backup db", full, "--db", "tpcc").run(SECONDS)
-        ts, digests = _log_tpcc(site, cluster, size)
+    _br_task(site, cluster, "start", "--storage", log, *keys)
+    br(site, cluster, "backup db", full, "--db", "tpcc").run(SECONDS)
+    ts, digests = _log_tpcc(site, service)
+    _br_task(site, cluster, "stop")
     with site.empty_cluster() as cluster:
         cluster.start_tidb()
         br(site, cluster, "restore point", log, "--full-backup-storage", full, "--restored-ts", ts, *keys).run(SECONDS)
-        _check_copy(cluster, size, digests)
+        _check_copy(site, cluster, digests)
         stops = [node.output().count("gc.ratio-threshold") >= 2 for node in cluster.nodes]
         expect("nodes on which br has stopped and resumed GC", stops, [True] * len(stops))
 
 
-def commands_log_tpcc(site: Site) -> None:
-    log, full, key = site.new_prefix(), site.new_prefix(), ["--encryption-key", KEY]
-    with _tpcc_source(site) as (cluster, size):
-        basalt(site, "backup log start", "--pd", cluster.pd_addresses, "--storage", log, *key).run(SECONDS)
-        basalt(site, "backup", "--pd", cluster.pd_addresses, "--storage", full, *key).run(SECONDS)
-        ts, digests = _log_tpcc(site, cluster, size)
+def commands_log_tpcc(site: Site, storage: str = "s3") -> None:
+    service, pd, key = getattr(site, storage), ["--pd", site.tpcc.pd_addresses], ["--encryption-key", KEY]
+    log, full = service.url(site.unique("log")), service.url(site.unique("full"))
+    basalt(site, "backup log start", *pd, "--storage", log, *key).run(SECONDS)
+    basalt(site, "backup", *pd, "--storage", full, *key).run(SECONDS)
+    ts, digests = _log_tpcc(site, service)
+    basalt(site, "backup log stop", *pd).run(SECONDS)
     with site.empty_cluster() as cluster:
         flags = ["--pd", cluster.pd_addresses, "--storage", full, "--log", log, "--to", ts, *key]
         basalt(site, "restore", *flags).run(SECONDS)
         cluster.start_tidb()
-        _check_copy(cluster, size, digests)
+        _check_copy(site, cluster, digests)
 
 
 def _ticdc_api(port: int, path: str, body: object = None) -> dict:
@@ -165,8 +160,8 @@ def _ticdc_checkpoint(port: int) -> int:
 
 def ticdc_tpcc(site: Site) -> None:
     """TiCDC continues a snapshot of TPC-C in a second cluster."""
-    port, full = free_port(), site.new_directory()
-    with _tpcc_source(site) as (cluster, size), running(replace(site.layout, nodes=1, pds=1)) as copy:
+    cluster, port, full = site.tpcc, free_port(), site.new_directory()
+    with running(replace(site.layout, nodes=1, pds=1)) as copy:
         first = _now(cluster)
         br(site, cluster, "backup db", full, "--db", "tpcc", "--backupts", first).run(SECONDS)
         br(site, copy, "restore db", full, "--db", "tpcc").run(SECONDS)
@@ -177,12 +172,12 @@ def ticdc_tpcc(site: Site) -> None:
             # The table `history` has no key.
             feed = {"changefeed_id": "test", "start_ts": first, "replica_config": {"force_replicate": True}}
             _ticdc_api(port, "changefeeds", {**feed, "sink_uri": f"mysql://root@{HOST}:{copy.port}/"})
-            with started(go_tpc(cluster, size, "run", "--time", f"{SECONDS}s", "--ignore-error")) as load:
+            with started(_load(site)) as load:
                 for _ in range(2):
-                    _inject_faults(site, cluster, load)
+                    _commit_orders(site, load)
             with cluster.session() as session:
                 running_transactions = "select count(*) from information_schema.tidb_trx where db = 'tpcc'"
                 wait_until("the last transactions", lambda: session.value(running_transactions) == "0")
             last = _now(cluster)
             ticdc.wait_until("to catch up", lambda: _ticdc_checkpoint(port) > last, SECONDS)
-        _check_copy(copy, size, _digests(cluster))
+        _check_copy(site, copy, _digests(cluster))

@@ -70,12 +70,11 @@ def s3_outage(method: Method, site: Site) -> None:
     throttled, logs = throttled_writes(site.source), _log_lengths(site.source)
     with started(method.back_up(site, backup, is_slow=True)) as tool:
         wait_until_midway(site.source, tool, throttled)
-        site.s3.gateway.kill()
-        expect_failure(tool, method.outage_error)
+        with site.s3.outage():
+            expect_failure(tool, method.outage_error)
     _expect_logged(site.source, logs, tool, "connection refused")
-    site.s3.start_gateway()
     _complete(method, site, backup)
-    check_no_secrets(site.source)
+    check_no_secrets(site.source, site.s3)
 
 
 def _wait_for_download(cluster: Cluster, restore: Process, before: set[Path]) -> Process:

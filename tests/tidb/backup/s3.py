@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import urllib.parse
 import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from harness.process import HOST, Process, free_port, is_listening
@@ -16,6 +18,8 @@ SECRET_KEY = "secret-of-the-backup-test"
 
 class S3Server:
     """The gateway is a process of its own, so that it restarts quickly."""
+
+    secrets = (SECRET_KEY,)
 
     def __init__(self, weed: Path, directory: Path) -> None:
         directory.mkdir()
@@ -37,12 +41,12 @@ class S3Server:
         filer = f"{HOST}:{self._filer_port}.{self._grpc_ports['filer']}"
         gateway = [weed, "s3", f"-filer={filer}", "-config=s3.json", "-iam=false", "-localSocket=s3.sock"]
         gateway += [f"-ip.bind={HOST}", f"-port={self._port}", f"-port.grpc={free_port()}", "-port.iceberg=0"]
-        self.gateway = Process("gateway", directory, gateway, environment)
+        self._gateway = Process("gateway", directory, gateway, environment)
 
     def start(self) -> None:
         self._store.start()
         self._store.wait_until("to create the bucket", self._create_bucket)
-        self.start_gateway()
+        self._start_gateway()
 
     def _create_bucket(self) -> bool:
         """A bucket is a directory of the filer."""
@@ -60,12 +64,18 @@ class S3Server:
         request = urllib.request.Request(f"http://{HOST}:{self._filer_port}/buckets/{BUCKET}/{path}", method=method)
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30).close()
 
-    def start_gateway(self) -> None:
-        self.gateway.start()
-        self.gateway.wait_until("to open its port", lambda: is_listening(self._port))
+    def _start_gateway(self) -> None:
+        self._gateway.start()
+        self._gateway.wait_until("to open its port", lambda: is_listening(self._port))
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        self._gateway.kill()
+        yield
+        self._start_gateway()
 
     def kill(self) -> None:
-        self.gateway.kill()
+        self._gateway.kill()
         self._store.kill()
         # No flag moves these sockets.
         for name, port in self._grpc_ports.items():

@@ -11,8 +11,7 @@ from workloads.oltp import LOAD_SECONDS, check_tpcc, go_tpc
 
 from .bank import DATABASE
 from .methods import SLOW_KIB_PER_SECOND, Backup, Br, Method, check_backup, verify
-from .s3 import SECRET_KEY
-from .site import Site, Skipped
+from .site import Service, Site, Skipped
 from .tools import SECONDS, basalt, br, started, throttled_writes, wait_until_midway
 
 RAW_KEYS = 20_000
@@ -57,11 +56,12 @@ def s3(method: Method, site: Site) -> None:
         backup = Backup(url, site.bank.snapshot(), is_encrypted=True)
         _run_under_faults(site, method.back_up(site, backup, is_slow=True))
     check_backup(method, site, backup)
-    check_no_secrets(site.source)
+    check_no_secrets(site.source, site.s3)
 
 
-def check_no_secrets(cluster: Cluster) -> None:
-    expect("nodes that logged the S3 key", [node.name for node in cluster.nodes if SECRET_KEY in node.output()], [])
+def check_no_secrets(cluster: Cluster, service: Service) -> None:
+    careless = [node.name for node in cluster.nodes if any(secret in node.output() for secret in service.secrets)]
+    expect("nodes that logged credentials", careless, [])
 
 
 def br_txn(site: Site) -> None:

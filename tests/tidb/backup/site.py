@@ -11,11 +11,16 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
+from typing import Union
 
+from client.emulators import Azurite, Emulator, FakeGcs
 from harness.cluster import Cluster, Layout, running
+from workloads.oltp import LOAD_SECONDS, go_tpc
 
 from .bank import Bank
 from .s3 import S3Server
+
+Service = Union[S3Server, Emulator]
 
 
 class Skipped(Exception):
@@ -32,6 +37,9 @@ class Site(ExitStack):
         if not layout.node_config:
             (self.directory / "node.toml").write_text('log-backup.max-flush-interval = "5s"\n')
             self.layout = replace(layout, node_config=self.directory / "node.toml")
+        self.tpcc_size = Namespace(warehouses=options.warehouses, threads=2)
+        self.environment: dict[str, str] = {}
+        """What the running emulators add to the environment of br and of Basalt's commands."""
         self._numbers = itertools.count(1)
         self.push(self._remove_directory)
 
@@ -54,8 +62,15 @@ class Site(ExitStack):
         return Bank(self.source, self.options.accounts, self.options.seed)
 
     @cached_property
+    def tpcc(self) -> Cluster:
+        """Another source, with TPC-C's data. Its regions can migrate between cores."""
+        cluster = self.enter_context(running(replace(self.layout, cores=max(2, self.layout.cores))))
+        go_tpc(cluster, self.tpcc_size, "prepare", "--no-check").run(LOAD_SECONDS)
+        return cluster
+
+    @cached_property
     def target(self) -> Cluster:
-        """A cluster with TiDB, and other numbers of nodes and cores than `source`."""
+        """A cluster with TiDB, and other numbers of nodes and cores than `source`, unless that has one node."""
         return self.enter_context(running(self._target_layout()))
 
     def empty_cluster(self) -> AbstractContextManager[Cluster]:
@@ -64,6 +79,8 @@ class Site(ExitStack):
 
     def _target_layout(self) -> Layout:
         nodes, cores = self.layout.nodes, self.layout.cores
+        if nodes == 1:
+            return replace(self.layout, pds=1)
         return replace(self.layout, pds=1, nodes=3 if nodes == 4 else 4, cores=1 if cores == 2 else 2)
 
     @cached_property
@@ -74,6 +91,16 @@ class Site(ExitStack):
         self.callback(server.kill)
         server.start()
         return server
+
+    @cached_property
+    def azure(self) -> Emulator:
+        return self.enter_context(Azurite(self.directory / "azure"))
+
+    @cached_property
+    def gcs(self) -> Emulator:
+        emulator = self.enter_context(FakeGcs(self.directory / "gcs"))
+        self.environment |= emulator.environment
+        return emulator
 
     def new_directory(self) -> str:
         """The URL of an unused directory."""

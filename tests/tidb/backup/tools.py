@@ -16,14 +16,17 @@ SECONDS = 600
 ENVIRONMENT = {"AWS_EC2_METADATA_DISABLED": "true", "BR_LOG_TO_TERM": "1"}
 
 
+def program(site: Site, name: str, words: list[object]) -> Process:
+    return Process(site.unique(name.replace(" ", "-")), site.directory, words, ENVIRONMENT | site.environment)
+
+
 def br(site: Site, cluster: Cluster, command: str, url: str, *flags: object) -> Process:
     words = [tidb_program("br"), *command.split(), "--pd", cluster.pd_addresses, "--storage", url, *flags]
-    return Process(site.unique(f"br-{command.replace(' ', '-')}"), site.directory, words, ENVIRONMENT)
+    return program(site, f"br {command}", words)
 
 
 def basalt(site: Site, command: str, *flags: object) -> Process:
-    words = [site.layout.basalt, *command.split(), *flags]
-    return Process(site.unique(f"basalt-{command.replace(' ', '-')}"), site.directory, words, ENVIRONMENT)
+    return program(site, f"basalt {command}", [site.layout.basalt, *command.split(), *flags])
 
 
 @contextmanager
