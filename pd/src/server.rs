@@ -28,7 +28,8 @@ const DRAIN_TIME: Duration = Duration::from_millis(500);
 /// Bytes of applied entries kept for lagging members: a quarter of a journal file.
 const KEEP_BYTES: usize = 1 << 20;
 
-/// A running member. Dropping it cancels its tasks; [`PdServer::stop`] shuts it down gracefully.
+/// A running member. Shut it down with [`PdServer::stop`]. Dropping it releases the lock on its data directory, but
+/// leaves its tasks running until their core stops.
 #[derive(derive_more::Debug)]
 #[debug("PdServer({url} on {addr})")]
 pub struct PdServer {

@@ -15,6 +15,8 @@ mod keys;
 mod keyspaces;
 mod labels;
 mod lists;
+mod move_logs;
+mod node_config;
 mod notes;
 mod output;
 mod pd_api;
@@ -22,7 +24,9 @@ mod prefer;
 mod rebuild;
 mod recover_pd;
 mod region;
+mod report;
 mod rules;
+mod schedulers;
 mod unsafe_recovery;
 mod upgrade;
 
@@ -38,7 +42,7 @@ use keys::{KeyArgs, KeyCommand};
 use keyspaces::KeyspaceCommand;
 use output::Format;
 pub(crate) use pd_api::pd_command_usage;
-use pd_api::{PdCommand, PdRequest};
+use pd_api::{ConfigCommand, PdCommand, PdRequest};
 use rules::RuleCommand;
 
 /// The arguments of `basalt ctl`.
@@ -72,6 +76,8 @@ pub struct CtlArgs {
 enum CtlCommand {
     /// Check PD's members, the stores and the regions. Names what is wrong, and then fails.
     Health,
+    /// Save health, settings, metrics and recent logs in one archive for a bug report, without keys, values or credentials.
+    Report(report::ReportArgs),
     /// List the stores with their addresses, state and release, including tombstones. `store` shows their load.
     Stores,
     /// Show, hold and finalize an upgrade. Shows it by default.
@@ -123,6 +129,8 @@ enum CtlCommand {
     /// Check the Raft logs of a stopped node for corruption.
     #[command(alias = "damage")]
     CheckLog(check_log::CheckLogArgs),
+    /// Move the Raft logs of a stopped node to another directory, or back into its data directory.
+    MoveLogs(move_logs::MoveLogsArgs),
     /// Find the cluster ID and safe bounds for IDs and timestamps from the stores, and rebuild a lost PD from them.
     RecoverPd(recover_pd::RecoverPdArgs),
 }
@@ -148,7 +156,7 @@ pub fn run(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<()> {
         matches!(&args.command, CtlCommand::Auth { command: Some(command) } if command.takes_keyspace());
     ensure!(
         takes_keys || args.keys == KeyArgs::default() || (takes_keyspace && args.keys.sole_keyspace().is_some()),
-        "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan, watch and split"
+        "--txn, --keyspace, --api-version, --literal and --lock-wait apply only to get, put, delete, scan, watch, split, mvcc, locks and compact"
     );
     let outcome = executor::run_one(executor::IoChoice::Epoll, move || Box::pin(dispatch(args, command_line)));
     // An error may quote text from the cluster.
@@ -165,6 +173,17 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
             rules::check_exists(&group, id.as_deref(), &cluster).await?;
             show(&RuleCommand::Delete { group, id }.into_request()?, &cluster, console).await
         }
+        CtlCommand::Pd(PdCommand::Config { command: Some(ConfigCommand::Set { key, value, scope }) })
+            if scope.is_for_nodes(&key) =>
+        {
+            Box::pin(node_config::change(&key, Some(&value), &scope, &connect().await?, console)).await
+        }
+        CtlCommand::Pd(PdCommand::Config { command: Some(ConfigCommand::Reset { key, scope }) }) => {
+            Box::pin(node_config::change(&key, None, &scope, &connect().await?, console)).await
+        }
+        CtlCommand::Pd(PdCommand::Config { command: Some(ConfigCommand::Overrides) }) => {
+            Box::pin(node_config::overrides(&connect().await?, console)).await
+        }
         CtlCommand::Pd(command) => {
             let request = command.into_request()?;
             show(&request, &connect().await?, console).await
@@ -172,7 +191,9 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::Unsafe(command) => unsafe_recovery::run(command, connect().await?, &args.pd, console).await,
         CtlCommand::RecoverPd(recover) => recover_pd::run(recover, &args.pd, tls.as_ref(), console).await,
         CtlCommand::CheckLog(args) => check_log::run(args, connect, console).await,
+        CtlCommand::MoveLogs(args) => move_logs::run(args, console).await,
         CtlCommand::Health => health::run(connect().await, console).await,
+        CtlCommand::Report(report) => Box::pin(report::run(report, &args.pd, tls.clone(), console)).await,
         CtlCommand::Stores => connect().await?.stores(console).await,
         CtlCommand::Upgrade { command } => {
             Box::pin(upgrade::run(command.unwrap_or(upgrade::UpgradeCommand::Status), &connect().await?, console)).await

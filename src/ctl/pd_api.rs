@@ -9,6 +9,7 @@ use super::labels::{self, LabelArgs};
 use super::output::Format;
 use super::region::RegionCommand;
 use super::rules::RuleCommand;
+use super::schedulers::SchedulerCommand;
 
 /// A request, and the output format of its response. A path that does not start with `/pd/` is under `/pd/api/v1`.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,13 +44,13 @@ pub(super) enum PdCommand {
         #[command(subcommand)]
         command: Option<OperatorCommand>,
     },
-    /// Show, add, remove and pause schedulers. Lists them by default.
+    /// Show, add, remove, pause and configure schedulers. Lists them by default.
     #[command(disable_help_subcommand = true)]
     Scheduler {
         #[command(subcommand)]
         command: Option<SchedulerCommand>,
     },
-    /// Show and change PD's configuration. Shows all of it by default.
+    /// Show and change the settings of PD, and change those of the nodes. Shows all of PD's by default.
     #[command(disable_help_subcommand = true)]
     Config {
         #[command(subcommand)]
@@ -168,29 +169,6 @@ pub(super) enum Operator {
 }
 
 #[derive(Subcommand)]
-pub(super) enum SchedulerCommand {
-    /// List the schedulers.
-    #[command(visible_alias = "show")]
-    List {
-        /// List only the schedulers in this state.
-        #[arg(long, value_parser = ["paused", "disabled"])]
-        status: Option<String>,
-    },
-    /// Add a scheduler, such as balance-leader-scheduler.
-    Add {
-        name: String,
-        /// Store ID, for evict-leader-scheduler.
-        store: Option<u64>,
-    },
-    /// Remove a scheduler. The name evict-leader-scheduler-STORE stops the eviction from one store only.
-    Remove { name: String },
-    /// Pause a scheduler, or with the name all, every scheduler.
-    Pause { name: String, seconds: u64 },
-    /// Resume a scheduler, or with the name all, every scheduler.
-    Resume { name: String },
-}
-
-#[derive(Subcommand)]
 pub(super) enum ConfigCommand {
     /// Show the configuration.
     Show {
@@ -198,8 +176,22 @@ pub(super) enum ConfigCommand {
         #[arg(default_value = "all")]
         section: Section,
     },
-    /// Change a setting, such as max-replicas.
-    Set { key: String, value: String },
+    /// Change a setting of PD, such as max-replicas, or of all nodes, such as storage.block-cache.capacity.
+    #[command(allow_negative_numbers = true)]
+    Set {
+        key: String,
+        value: String,
+        #[command(flatten)]
+        scope: super::node_config::Scope,
+    },
+    /// Return a setting of all nodes to its configured value.
+    Reset {
+        key: String,
+        #[command(flatten)]
+        scope: super::node_config::Scope,
+    },
+    /// List the settings of the nodes that were changed at run time.
+    Overrides,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -207,6 +199,7 @@ pub(super) enum Section {
     All,
     Schedule,
     Replication,
+    Default,
 }
 
 #[derive(Subcommand)]
@@ -304,7 +297,7 @@ impl PdCommand {
             },
             PdCommand::Operator { command } => operator(command.unwrap_or(OperatorCommand::List { kind: None })),
             PdCommand::Scheduler { command } => {
-                Ok(scheduler(command.unwrap_or(SchedulerCommand::List { status: None })))
+                command.unwrap_or(SchedulerCommand::List { status: None }).into_request()
             }
             PdCommand::Config { command } => {
                 Ok(config(command.unwrap_or(ConfigCommand::Show { section: Section::All })))
@@ -389,24 +382,14 @@ fn operator_body(operator: Operator) -> Result<Value> {
     })
 }
 
-fn scheduler(command: SchedulerCommand) -> PdRequest {
-    match command {
-        SchedulerCommand::List { status: None } => get("/schedulers", Format::Lines),
-        SchedulerCommand::List { status: Some(status) } => get(format!("/schedulers?status={status}"), Format::Lines),
-        SchedulerCommand::Add { name, store: None } => post("/schedulers", json!({ "name": name })),
-        SchedulerCommand::Add { name, store: Some(id) } => post("/schedulers", json!({ "name": name, "store_id": id })),
-        SchedulerCommand::Remove { name } => delete(format!("/schedulers/{name}")),
-        SchedulerCommand::Pause { name, seconds } => post(format!("/schedulers/{name}"), json!({ "delay": seconds })),
-        SchedulerCommand::Resume { name } => post(format!("/schedulers/{name}"), json!({ "delay": 0 })),
-    }
-}
-
 fn config(command: ConfigCommand) -> PdRequest {
     match command {
         ConfigCommand::Show { section: Section::All } => get("/config", Format::Fields),
         ConfigCommand::Show { section: Section::Schedule } => get("/config/schedule", Format::Fields),
+        ConfigCommand::Show { section: Section::Default } => get("/config/default", Format::Fields),
         ConfigCommand::Show { section: Section::Replication } => get("/config/replicate", Format::Fields),
-        ConfigCommand::Set { key, value } => {
+        ConfigCommand::Reset { .. } | ConfigCommand::Overrides => unreachable!("these commands go to the nodes"),
+        ConfigCommand::Set { key, value, .. } => {
             // Numbers and booleans keep their JSON type. Any other value is sent as a string.
             let typed = serde_json::from_str(&value).ok().filter(|json: &Value| json.is_number() || json.is_boolean());
             post("/config", json!({ key: typed.unwrap_or(value.into()) }))

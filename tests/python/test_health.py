@@ -44,6 +44,18 @@ def test_evictions_and_pauses_show_everywhere_until_they_end(cluster):
     wait_for("no finding", lambda: verdicts(pd) == [set()] * 3)
 
 
+def test_a_halt_and_a_grant_show_everywhere_with_their_remedies(cluster):
+    pd, store = cluster.pd_address, str(cluster.stores[0].id)
+    ctl = Ctl(pd)
+    ctl("config", "set", "max-replicas", "1")
+    ctl("config", "set", "halt-scheduling", "true")
+    assert "halt-scheduling" in ctl.run("scheduler", "add", "grant-leader-scheduler", store).stdout
+    wait_for("two warnings", lambda: verdicts(pd) == [{"leaders-granted", "scheduling-halted"}] * 3)
+    for remedy in re.findall("`basalt ctl (.*)`", ctl.run("scheduler").stderr):
+        ctl(*remedy.split())
+    wait_for("no finding", lambda: verdicts(pd) == [set()] * 3)
+
+
 def test_a_store_is_down_if_another_responds_at_its_address(tmp_path):
     pd, address = free_addresses(2)
     (tmp_path / "node.toml").write_text("storage.reserve-space = 0\n")

@@ -13,24 +13,15 @@ const SUCCESS: &str = "Success!";
 pub(super) struct ResourceManagerHandler(pub(super) Rc<LeaderState>);
 
 impl ResourceManagerHandler {
-    /// Stores a group's settings, and adds the request's tokens to its bucket.
     async fn put(
         &self,
         request: PutResourceGroupRequest,
         must_exist: bool,
     ) -> Result<PutResourceGroupResponse, Status> {
         self.0.check_serving()?;
-        let mut group = request.group.ok_or(ResourceGroupError::Invalid)?;
+        let group = request.group.ok_or(ResourceGroupError::Invalid)?;
         self.0.check_size(group.encoded_len())?;
-        let command = |state: &mut State| {
-            if must_exist {
-                state.resource_group(&GroupId::of(&group))?;
-            }
-            state.put_resource_group(group.clone())?;
-            self.0.resource_usage.deposit(state, &mut group);
-            Ok::<(), ResourceGroupError>(())
-        };
-        self.0.write(command).await??;
+        self.0.write(|state| self.0.resource_usage.put(state, group, must_exist)).await??;
         Ok(PutResourceGroupResponse { error: None, body: SUCCESS.to_owned() })
     }
 }
@@ -85,8 +76,7 @@ impl ResourceManager for ResourceManagerHandler {
     ) -> Result<DeleteResourceGroupResponse, Status> {
         self.0.check_serving()?;
         let id = GroupId::new(request.keyspace_id, &request.resource_group_name);
-        let command = |state: &mut State| state.delete_resource_group(&id).map(|()| self.0.resource_usage.forget(&id));
-        self.0.write(command).await??;
+        self.0.write(|state| self.0.resource_usage.delete(state, &id)).await??;
         Ok(DeleteResourceGroupResponse { error: None, body: SUCCESS.to_owned() })
     }
 

@@ -7,7 +7,7 @@ mod regions;
 mod stores;
 
 use pd_client::{Difference, Notice};
-use pd_core::schedule::EVICT_LEADER;
+use pd_core::schedule::{EVICT_LEADER, GRANT_LEADER};
 use serde::{Deserialize, Serialize};
 
 pub use regions::{RegionFacts, RegionFault};
@@ -65,6 +65,10 @@ impl From<&Difference> for Finding {
 /// The changes of scheduling that are made for maintenance, and easily forgotten afterwards.
 #[derive(Debug, Default)]
 pub struct SchedulingFacts {
+    /// Whether `halt-scheduling` is set.
+    pub is_halted: bool,
+    /// The stores that get all leaders that they can have.
+    pub granted_stores: Vec<u64>,
     /// The stores that get no leaders.
     pub evicted_stores: Vec<u64>,
     /// The names of the paused schedulers and checkers.
@@ -72,7 +76,7 @@ pub struct SchedulingFacts {
 }
 
 impl SchedulingFacts {
-    /// Returns a warning for each eviction, and one for all pauses.
+    /// Returns a warning for a halt, one for each eviction and grant, and one for all pauses.
     pub fn check(&self) -> Vec<Finding> {
         let evictions = self.evicted_stores.iter().map(|store| {
             let remedy = format!("basalt ctl scheduler remove {EVICT_LEADER}-{store}");
@@ -81,7 +85,16 @@ impl SchedulingFacts {
         });
         let message = format!("scheduling is paused: {}", self.paused.join(", "));
         let pauses = (!self.paused.is_empty()).then(|| Finding::warning("scheduling-paused", &[], message));
-        evictions.chain(pauses).collect()
+        let grants = self.granted_stores.iter().map(|store| {
+            let remedy = format!("basalt ctl scheduler remove {GRANT_LEADER}-{store}");
+            let unless = if self.evicted_stores.contains(store) { " once its eviction ends" } else { "" };
+            let message = format!("leaders are granted to store {store}{unless}; to end that, run `{remedy}`");
+            Finding::warning("leaders-granted", &[*store], message)
+        });
+        let message = "scheduling is halted, so PD replaces no lost replica, empties no store and evicts no leader; to \
+                       end that, run `basalt ctl config set halt-scheduling false`";
+        let halt = self.is_halted.then(|| Finding::warning("scheduling-halted", &[], message));
+        halt.into_iter().chain(evictions).chain(grants).chain(pauses).collect()
     }
 }
 

@@ -1,6 +1,6 @@
-//! `/checker/{name}`: pauses a checker. As in PD, a pause ends with the leader's term.
+//! `/checker/{name}`: pauses a checker.
 
-use super::schedulers::pause_period;
+use super::schedulers::set_pauses;
 use super::{Failure, Reply, ok};
 use crate::leader::LeaderState;
 use net::HttpRequest;
@@ -13,10 +13,8 @@ pub(super) fn status(leader_state: &LeaderState, name: &str) -> Reply {
 }
 
 /// `POST /checker/{name}` with `{"delay": seconds}`; 0 resumes.
-pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
-    let (checker, period) = (find(name)?, pause_period(request)?);
-    let is_paused = !period.is_empty();
-    leader_state.scheduler_mut().pause(checker.name(), period);
+pub(super) async fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
+    let is_paused = set_pauses(leader_state, vec![find(name)?.name().to_owned()], request).await?;
     ok(json!(if is_paused { "Pause the checker successfully." } else { "Resume the checker successfully." }))
 }
 

@@ -3,7 +3,7 @@
 use net::HttpRequest;
 use net::input::Shape::{Any, Bool, Extended, List, Object, Refused, Text, Unsigned};
 use net::input::{Fields, Input, OTHER, OTHER_NAME, Param, Shape};
-use pd_core::schedule::BALANCE_RANGE;
+use pd_core::schedule::{BALANCE_RANGE, GRANT_LEADER, HOT_REGION};
 use serde_json::Value;
 
 /// The JSON of a placement rule.
@@ -59,8 +59,11 @@ const RANGE_JOB: Fields = &[
     ("timeout", Text),
     ("start-key", Text),
     ("end-key", Text),
+    ("format", Text),
 ];
-const AFFINITY_RANGES: Shape = List(&Object(RANGE));
+const SCATTER_RANGE: Shape = Extended(RANGE, &[("name", Text), ("range_name", Text), ("format", Text)]);
+/// Without its misspelt bounds, a range would have all keys.
+const AFFINITY_RANGES: Shape = List(&Extended(RANGE, &[(OTHER, Refused)]));
 const AFFINITY_GROUPS: Shape = Object(&[(OTHER, Object(&[("ranges", AFFINITY_RANGES)]))]);
 const AFFINITY_CHANGES: Shape = List(&Object(&[("id", Text), ("ranges", AFFINITY_RANGES)]));
 const STORE_LIMITS: Shape = Object(&[(OTHER, Object(&[("add-peer", Any), ("remove-peer", Any)]))]);
@@ -130,6 +133,8 @@ pub(crate) fn of_route(request: &HttpRequest, path: &[&str]) -> Option<Input> {
         ("PUT", ["pd", "api", "v2", "maintenance", _, _]) => Input::body(Shape::Plain),
         ("DELETE", ["pd", "api", "v2", "maintenance", _, _]) => Input::NONE,
 
+        (method, ["resource-manager", "api", "v1", "config", rest @ ..]) => return resource_manager(method, rest),
+
         // `auth::Change` refuses unknown fields itself.
         ("POST", ["basalt", "authorization"]) => Input::body(Any),
         ("GET", _) => Input::NONE,
@@ -148,6 +153,7 @@ fn read(path: &[&str]) -> Input {
         ["stores", "limit"] => {
             &[("include_tombstone", Param::Switch), ("type", Param::Word(&["add-peer", "remove-peer"]))]
         }
+        ["stores", "progress"] => &[("id", Param::Unsigned), ("action", Param::Text)],
         ["labels", "stores"] => &[("name", Param::Text), ("value", Param::Text)],
         ["regions", "replicated"] => &[("startKey", Param::Text), ("endKey", Param::Text)],
         ["regions", "key"] => &[("key", Param::Bytes), END_KEY, LIMIT, FORMAT],
@@ -198,7 +204,14 @@ fn post(path: &[&str], body: &[u8]) -> Option<Input> {
         ["operators"] => Input::body(operator(body)),
         ["checker" | "schedulers", _] => fields(&[("delay", Any)]),
         ["schedulers"] if field(body, "name").is_some_and(|name| name == BALANCE_RANGE) => fields(RANGE_JOB),
-        ["schedulers"] => fields(SCHEDULER),
+        ["schedulers"]
+            if field(body, "name").is_some_and(|name| super::scatter_ranges::NAMES.iter().any(|own| name == *own)) =>
+        {
+            Input::body(SCATTER_RANGE)
+        }
+        ["schedulers"] | ["scheduler-config", GRANT_LEADER, "config"] => fields(SCHEDULER),
+        // The thresholds refuse an unknown name themselves.
+        ["scheduler-config", HOT_REGION, "config"] => fields(&[(OTHER_NAME, Any)]),
         ["scheduler-config", pd_core::schedule::EVICT_LEADER, "config"] => {
             Input::body(Extended(SCHEDULER, &[("batch", Any)]))
         }
@@ -230,6 +243,18 @@ fn affinity_groups(request: &HttpRequest, path: &[&str]) -> Option<Input> {
         ("PATCH", []) => fields(&[("add", AFFINITY_CHANGES), ("remove", AFFINITY_CHANGES)]),
         ("PUT", [_]) => fields(&[("leader_store_id", Unsigned), ("voter_store_ids", List(&Unsigned))]),
         ("DELETE", [_]) => Input::query(&[FORCE]),
+        _ => return None,
+    })
+}
+
+fn resource_manager(method: &str, path: &[&str]) -> Option<Input> {
+    const KEYSPACE: Named = ("keyspace_name", Param::Text);
+    Some(match (method, path) {
+        ("GET", ["groups"] | ["group", _]) => Input::query(&[KEYSPACE, ("with_stats", Param::Switch)]),
+        ("GET", _) => Input::NONE,
+        ("DELETE", ["group", _]) => Input::query(&[KEYSPACE]),
+        // These handlers refuse unknown fields themselves.
+        ("POST" | "PUT", ["group"]) | ("POST", ["controller"]) => Input::body(Any),
         _ => return None,
     })
 }

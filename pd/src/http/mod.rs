@@ -16,16 +16,20 @@ mod range_jobs;
 mod region_labels;
 mod region_stats;
 mod regions;
+mod resource_manager;
 mod rules;
+mod scatter_ranges;
+mod scheduler_config;
 mod schedulers;
 mod settings;
+mod store_progress;
 mod stores;
 mod unsafe_recovery;
 
 use crate::console;
 use crate::leader::LeaderState;
 use crate::leader::regions::resolved_ts::resolved_ts_by_store;
-use encoding::{Query, unescape};
+use encoding::{Query, segment_text, unescape};
 use net::{HttpRequest, HttpResponse};
 use pd_core::schedule::BALANCE_RANGE;
 use pd_core::state::{GcScope, State};
@@ -106,10 +110,14 @@ async fn route(leader_state: &Rc<LeaderState>, request: &HttpRequest) -> Reply {
         (_, ["pd", "api", "v2", "affinity-groups", rest @ ..]) => {
             affinity_groups::route(leader_state, request, rest, &query).await
         }
+        (_, ["resource-manager", "api", "v1", "config", rest @ ..]) => {
+            resource_manager::route(leader_state, request, rest, &query).await
+        }
         ("GET", ["basalt", "user"]) => authorization::own_roles(request),
         (_, ["basalt", "authorization"]) => authorization::route(leader_state, request).await,
         ("GET", ["console", "data", "state"]) => ok_large(console::state(leader_state).await).await,
         ("GET", ["console", "data", "heat-map"]) => ok(console::heat_map(leader_state)),
+        ("GET", ["console", "data", "usage"]) => ok(console::usage(leader_state).await),
         _ => Err(Failure::not_found()),
     }
 }
@@ -122,6 +130,7 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["gc", "safepoint"] => gc_safe_point(leader_state).await,
         ["stores", "limit"] => stores::limits(leader_state, query).await,
         ["stores"] => stores::list(leader_state, query).await,
+        ["stores", "progress"] => store_progress::get(leader_state, query).await,
         ["stores", "check"] => stores::check(leader_state, query).await,
         ["store", id] => stores::by_id(leader_state, id).await,
         ["labels"] => stores::labels(leader_state).await,
@@ -142,7 +151,7 @@ async fn get(leader_state: &Rc<LeaderState>, path: &[&str], query: &Query) -> Re
         ["scheduler-config", BALANCE_RANGE] | ["scheduler-config", BALANCE_RANGE, "list"] => {
             range_jobs::list(leader_state).await
         }
-        ["scheduler-config", rest @ ..] => schedulers::config(leader_state, rest),
+        ["scheduler-config", rest @ ..] => scheduler_config::get(leader_state, rest),
         ["config", "rules", "region", id, "detail"] => rules::fit(leader_state, id),
         ["config", rest @ ..] if rules::is_route(rest) => rules::get(leader_state, rest).await,
         ["config", rest @ ..] => settings::get(leader_state, rest),
@@ -178,13 +187,13 @@ async fn change(leader_state: &Rc<LeaderState>, request: &HttpRequest, path: &[&
         ("POST", ["operators"]) => operators::add(leader_state, request).await,
         ("DELETE", ["operators"]) => operators::remove_all(leader_state),
         ("DELETE", ["operators", region]) => operators::remove(leader_state, region),
-        ("POST", ["checker", name]) => checkers::pause(leader_state, name, request),
+        ("POST", ["checker", name]) => checkers::pause(leader_state, name, request).await,
         ("POST", ["schedulers"]) => schedulers::add(leader_state, request).await,
-        ("POST", ["schedulers", name]) => schedulers::pause(leader_state, name, request),
-        ("DELETE", ["schedulers", name]) => schedulers::remove(leader_state, name).await,
+        ("POST", ["schedulers", name]) => schedulers::pause(leader_state, &segment_text(name), request).await,
+        ("DELETE", ["schedulers", name]) => schedulers::remove(leader_state, &segment_text(name)).await,
         ("PUT", ["scheduler-config", BALANCE_RANGE, "job"]) => range_jobs::add(leader_state, request).await,
         ("DELETE", ["scheduler-config", BALANCE_RANGE, "job"]) => range_jobs::cancel(leader_state, query).await,
-        (_, ["scheduler-config", rest @ ..]) => schedulers::set_config(leader_state, request, rest).await,
+        (_, ["scheduler-config", rest @ ..]) => scheduler_config::change(leader_state, request, rest).await,
         ("POST", ["config"] | ["config", "schedule"] | ["config", "replicate"]) => {
             settings::set(leader_state, path, &json_body(request)?, query).await
         }

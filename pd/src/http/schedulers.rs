@@ -1,17 +1,18 @@
-//! `/schedulers` and `/scheduler-config`.
+//! `/schedulers`.
 
 use super::encoding::{Query, rfc3339};
-use super::regions::parse_id;
-use super::{Failure, Reply, json_body, ok, range_jobs};
+use super::{Failure, Reply, json_body, ok, range_jobs, scatter_ranges};
 use crate::leader::LeaderState;
 use crate::leader::scheduling::change_settings;
-use base::{Instant, UnixTime};
+use base::UnixTime;
 use net::HttpRequest;
-use pd_core::schedule::config::{Schedulers, as_batch, as_number};
-use pd_core::schedule::{BALANCE_CORE, BALANCE_LEADER, BALANCE_RANGE, BALANCE_REGION, EVICT_LEADER, HOT_REGION, Kind};
+use pd_core::schedule::config::{ScheduleConfig, Schedulers, as_number};
+use pd_core::schedule::{
+    BALANCE_CORE, BALANCE_LEADER, BALANCE_RANGE, BALANCE_REGION, EVICT_LEADER, EVICT_SLOW_STORE, GRANT_LEADER,
+    HOT_REGION, Kind,
+};
 use pd_core::state::ClusterError;
-use serde_json::{Map, Value, json};
-use std::ops::Range;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The longest pause. To stop a scheduler for longer, remove it.
@@ -25,7 +26,10 @@ pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     match query.text("status") {
         None | Some("") => ok(listed_names(&names)),
         Some("paused") if query.is_set("timestamp") => {
-            let to_json = |name: &String| Some(pause_to_json(name, scheduler.pause_period(name, now)?));
+            let to_json = |name: &String| {
+                let period = scheduler.config().pauses.get(name).filter(|_| scheduler.is_paused(name, now))?;
+                Some(json!({ "name": name, "paused_at": rfc3339(period.start), "resume_at": rfc3339(period.end) }))
+            };
             ok(names.iter().filter_map(to_json).collect())
         }
         Some("paused") => {
@@ -40,16 +44,10 @@ pub(super) fn list(leader_state: &LeaderState, query: &Query) -> Reply {
     }
 }
 
-fn pause_to_json(name: &str, period: &Range<Instant>) -> Value {
-    let (now, unix_now) = (executor::now(), executor::unix_time());
-    let time = |at: Instant| rfc3339(UnixTime(unix_now.0.saturating_add(at.0).saturating_sub(now.0)));
-    json!({ "name": name, "paused_at": time(period.start), "resume_at": time(period.end) })
-}
-
 /// Collapses the per-store evict-leader schedulers into one name, as PD lists them.
 fn listed_names(names: &[String]) -> Value {
     let mut names: Vec<&str> =
-        names.iter().map(|name| evicted_store(name).map_or(name.as_str(), |_| EVICT_LEADER)).collect();
+        names.iter().map(|name| store_of(name, EVICT_LEADER).map_or(name.as_str(), |_| EVICT_LEADER)).collect();
     names.dedup();
     json!(names)
 }
@@ -67,6 +65,8 @@ pub(super) fn diagnose(leader_state: &LeaderState, name: &str) -> Reply {
     };
     let status = if !scheduler.schedulers().iter().any(|running| running == name) {
         "disabled"
+    } else if scheduler.config().halt_scheduling {
+        "halted"
     } else if scheduler.is_paused(name, executor::now()) {
         "paused"
     } else if is_scheduling {
@@ -78,18 +78,20 @@ pub(super) fn diagnose(leader_state: &LeaderState, name: &str) -> Reply {
     ok(json!({ "name": name, "status": status, "summary": "", "timestamp": now }))
 }
 
-/// `POST /schedulers` with `{"name": …, "store_id": n}`, or with a range job.
+/// `POST /schedulers` with `{"name": …, "store_id": n}`, or with a key range.
 pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Reply {
     let body: Value = json_body(request)?;
     let name = body["name"].as_str().ok_or_else(|| Failure::bad_request("missing scheduler name"))?;
     if name == BALANCE_RANGE {
         return range_jobs::add(leader_state, request).await;
     }
+    if scatter_ranges::NAMES.contains(&name) {
+        return scatter_ranges::add(leader_state, request).await;
+    }
     leader_state.admit_write().await?;
-    if name == EVICT_LEADER {
-        let store = existing_store(leader_state, &body["store_id"])?;
-        change_settings(leader_state, |config| config.schedulers.evict_leader.extend([store])).await?;
-    } else if Schedulers::default().switches().iter().all(|(known, _)| *known != name) {
+    if name == EVICT_LEADER || name == GRANT_LEADER {
+        return add_store(leader_state, name, &body["store_id"]).await;
+    } else if !Schedulers::default().switch(name, true) {
         return Err(Failure::bad_request("unknown scheduler"));
     } else if body["store_id"].is_null() || body["store_id"] == 0 {
         // PD's Go client sends 0 for no store.
@@ -97,121 +99,103 @@ pub(super) async fn add(leader_state: &LeaderState, request: &HttpRequest) -> Re
     } else {
         return Err(Failure::bad_request(format!("{name} applies to all stores; remove store_id")));
     }
-    ok(json!("The scheduler is created."))
+    ok_unless_halted(leader_state, "The scheduler is created.")
 }
 
-fn existing_store(leader_state: &LeaderState, id: &Value) -> Result<u64, Failure> {
+/// Adds a store to evict-leader or to grant-leader. It may have both, so that a rolling restart can evict any store.
+pub(super) async fn add_store(leader_state: &LeaderState, name: &str, store: &Value) -> Reply {
+    leader_state.admit_write().await?;
+    let store = existing_store(leader_state, store)?;
+    change_settings(leader_state, |config| match name {
+        EVICT_LEADER => config.schedulers.evict_leader.extend([store]),
+        _ => config.schedulers.grant_leader.extend([store]),
+    })
+    .await?;
+    if name == GRANT_LEADER && leader_state.settings().schedulers.evict_leader.contains(&store) {
+        return ok_unless_halted(leader_state, "The scheduler is created. It waits until the store's eviction ends.");
+    }
+    ok_unless_halted(leader_state, "The scheduler is created.")
+}
+
+/// Confirms a change that only scheduling carries out, and says so if that is halted.
+pub(super) fn ok_unless_halted(leader_state: &LeaderState, message: &str) -> Reply {
+    let note =
+        if leader_state.settings().halt_scheduling { " Nothing moves while halt-scheduling is set." } else { "" };
+    ok(json!(format!("{message}{note}")))
+}
+
+pub(super) fn existing_store(leader_state: &LeaderState, id: &Value) -> Result<u64, Failure> {
     let id = as_number(id).ok_or_else(|| Failure::bad_request("missing store id"))?;
     leader_state.peek().store(id).map(|_| id).ok_or_else(|| Failure::new(404, ClusterError::StoreNotFound(id)))
 }
 
+/// `DELETE /schedulers/{name}`. It also ends the scheduler's pause.
 pub(super) async fn remove(leader_state: &LeaderState, name: &str) -> Reply {
     leader_state.admit_write().await?;
-    let runs = leader_state.scheduler().schedulers().iter().any(|running| running == name);
-    let evicts = name == EVICT_LEADER && !leader_state.scheduler().config().schedulers.evict_leader.is_empty();
-    if !runs && !evicts {
-        return Err(Failure::new(404, "scheduler not found"));
-    }
-    if name == BALANCE_RANGE {
+    let running = leader_state.scheduler().schedulers();
+    if name == BALANCE_RANGE && running.iter().any(|other| other == name) {
         return range_jobs::cancel_all(leader_state).await;
     }
-    let store = evicted_store(name);
-    let change = |running: &mut Schedulers| match (name, store) {
-        (EVICT_LEADER, _) => running.evict_leader.clear(),
-        (_, Some(store)) => drop(running.evict_leader.remove(&store)),
-        _ => drop(running.switch(name, false)),
-    };
-    change_settings(leader_state, |config| change(&mut config.schedulers)).await?;
-    ok(json!("The scheduler is removed."))
+    let mut config = leader_state.settings().clone();
+    remove_from(&mut config, name);
+    if config == *leader_state.settings() {
+        return Err(Failure::new(404, "scheduler not found"));
+    }
+    let ends_grants = name.starts_with(GRANT_LEADER) && config.schedulers.grant_leader.is_empty();
+    config.pauses.retain(|paused, _| !(matches_name(paused, name) || (ends_grants && paused == GRANT_LEADER)));
+    change_settings(leader_state, |current| *current = config).await?;
+    let note = if name == EVICT_SLOW_STORE { " A slow node still gives up its leaders." } else { "" };
+    ok(json!(format!("The scheduler is removed.{note}")))
+}
+
+fn remove_from(config: &mut ScheduleConfig, name: &str) {
+    let running = &mut config.schedulers;
+    for (scheduler, stores) in [(EVICT_LEADER, &mut running.evict_leader), (GRANT_LEADER, &mut running.grant_leader)] {
+        stores.retain(|store| name != scheduler && store_of(name, scheduler) != Some(*store));
+    }
+    running.switch(name, false);
+    config.scatter_ranges.retain(|range, _| scatter_ranges::range_name(name) != Some(range.as_str()));
 }
 
 /// `POST /schedulers/{name}` with `{"delay": seconds}`; 0 resumes. The name `all` selects every scheduler.
-pub(super) fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
-    let period = pause_period(request)?;
-    let mut scheduler = leader_state.scheduler_mut();
+pub(super) async fn pause(leader_state: &LeaderState, name: &str, request: &HttpRequest) -> Reply {
     // A pause also holds for the range jobs that are added during it.
-    let names = scheduler.schedulers().into_iter().chain([BALANCE_RANGE.to_owned()]);
-    let chosen: Vec<String> = names.filter(|other| matches_name(other, name)).collect();
+    let names = leader_state.scheduler().schedulers().into_iter().chain([BALANCE_RANGE.to_owned()]);
+    let chosen: Vec<String> = names.filter(|other| name == "all" || matches_name(other, name)).collect();
     if chosen.is_empty() {
         return Err(Failure::new(404, "scheduler not found"));
     }
-    chosen.iter().for_each(|name| scheduler.pause(name, period.clone()));
+    set_pauses(leader_state, chosen, request).await?;
     ok(json!("Pause or resume the scheduler successfully."))
 }
 
-/// Returns the period of the pause that a request asks for.
-pub(super) fn pause_period(request: &HttpRequest) -> Result<Range<Instant>, Failure> {
+/// Stores the pause that a request asks for. Returns false if it resumes instead.
+pub(super) async fn set_pauses(
+    leader_state: &LeaderState,
+    names: Vec<String>,
+    request: &HttpRequest,
+) -> Result<bool, Failure> {
     let body: Value = json_body(request)?;
     let delay = as_number(&body["delay"]).ok_or_else(|| Failure::bad_request("missing pause time"))?;
-    let now = executor::now();
-    Ok(now..now + Duration::from_secs(delay).min(PAUSE_MAX))
-}
-
-fn matches_name(scheduler: &str, name: &str) -> bool {
-    name == "all" || scheduler == name || (name == EVICT_LEADER && evicted_store(scheduler).is_some())
-}
-
-/// Parses the store id from `evict-leader-scheduler-{id}`.
-fn evicted_store(name: &str) -> Option<u64> {
-    name.strip_prefix(EVICT_LEADER)?.strip_prefix('-')?.parse().ok()
-}
-
-/// `GET /scheduler-config[/{name}/list]`.
-pub(super) fn config(leader_state: &LeaderState, path: &[&str]) -> Reply {
-    let full_range = || json!([{ "start-key": "", "end-key": "" }]);
-    let config = leader_state.settings();
-    let evicted = config.schedulers.evict_leader.iter();
-    let stores: Map<String, Value> = evicted.map(|store| (store.to_string(), full_range())).collect();
-    let mut all = Map::new();
-    all.insert(BALANCE_LEADER.into(), json!({ "ranges": full_range(), "batch": config.balance_leader_batch }));
-    all.insert(BALANCE_REGION.into(), json!({ "ranges": full_range() }));
-    all.extend([HOT_REGION, BALANCE_CORE].map(|name| (name.to_owned(), json!({}))));
-    all.insert(EVICT_LEADER.into(), json!({ "store-id-ranges": stores, "batch": config.evict_leader_batch }));
-    match path {
-        [] => ok(Value::Object(all)),
-        [name] | [name, "list"] => ok(all.remove(*name).ok_or_else(|| Failure::new(404, "scheduler not found"))?),
-        _ => Err(Failure::not_found()),
-    }
-}
-
-/// `POST /scheduler-config/{name}/config` with `{"batch": n}`. For `evict-leader-scheduler`, `pd-ctl` also uses this
-/// route to add a store, and `DELETE …/delete/{store}` to remove one.
-pub(super) async fn set_config(leader_state: &LeaderState, request: &HttpRequest, path: &[&str]) -> Reply {
-    match (request.method.as_str(), path) {
-        ("POST", [name @ (BALANCE_LEADER | EVICT_LEADER), "config"]) => {
-            let body: Value = json_body(request)?;
-            if body["name"].as_str().is_some_and(|other| other != *name) {
-                return Err(Failure::bad_request(format!("the name in the body must be {name}")));
-            }
-            match body.get("batch") {
-                Some(batch) => set_batch(leader_state, name, batch, body.get("store_id")).await,
-                None if *name == EVICT_LEADER => add(leader_state, request).await,
-                None => Err(Failure::bad_request("Config item is not found.")),
-            }
-        }
-        ("POST", [HOT_REGION | BALANCE_CORE | BALANCE_RANGE, "config"]) => {
-            Err(Failure::bad_request("Config item is not found."))
-        }
-        ("DELETE", [EVICT_LEADER, "delete", store]) => {
-            remove(leader_state, &format!("{EVICT_LEADER}-{}", parse_id(store)?)).await
-        }
-        _ => Err(Failure::not_found()),
-    }
-}
-
-/// Also starts the eviction from `store`.
-async fn set_batch(leader_state: &LeaderState, name: &str, batch: &Value, store: Option<&Value>) -> Reply {
-    let bad = || Failure::bad_request("invalid batch size which should be an integer between 1 and 10");
-    let batch = as_batch(batch).ok_or_else(bad)?;
-    leader_state.admit_write().await?;
-    let store = store.map(|id| existing_store(leader_state, id)).transpose()?;
-    change_settings(leader_state, |config| match name {
-        EVICT_LEADER => {
-            config.evict_leader_batch = batch;
-            config.schedulers.evict_leader.extend(store);
-        }
-        _ => config.balance_leader_batch = batch,
+    let now = leader_state.clock.now();
+    let until = UnixTime(now.0 + delay.min(PAUSE_MAX.as_secs()) * 1_000_000_000);
+    change_settings(leader_state, |config| {
+        config.pauses.extend(names.into_iter().map(|name| (name, now..until)));
+        config.pauses.retain(|_, period| period.end > now);
     })
     .await?;
-    ok(json!("Config is updated."))
+    Ok(delay > 0)
+}
+
+/// Returns whether a request's `name` selects the running `scheduler`.
+fn matches_name(scheduler: &str, name: &str) -> bool {
+    let range = scatter_ranges::range_name(scheduler);
+    scheduler == name
+        || (name == EVICT_LEADER && store_of(scheduler, EVICT_LEADER).is_some())
+        || (range.is_some() && range == scatter_ranges::range_name(name))
+}
+
+/// Parses the store id from `{scheduler}-{id}`.
+fn store_of(name: &str, scheduler: &str) -> Option<u64> {
+    name.strip_prefix(scheduler)?.strip_prefix('-')?.parse().ok()
 }

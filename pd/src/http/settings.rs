@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 
 pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     match path {
-        [] => ok(process::complete(&leader_state.config, all(leader_state))),
-        ["schedule"] => ok(schedule(leader_state)),
+        [] => ok(process::complete(&leader_state.config, all(leader_state, &leader_state.settings()))),
+        ["default"] => ok(defaults(leader_state)),
+        ["schedule"] => ok(schedule(leader_state, &leader_state.settings())),
         ["replicate"] => ok(leader_state.settings().replication_json()),
         ["pd-server"] => ok(leader_state.settings().server_json()),
         ["replication-mode"] => ok(fixed_config::replication_mode()),
@@ -23,7 +24,14 @@ pub(super) fn get(leader_state: &LeaderState, path: &[&str]) -> Reply {
     }
 }
 
-fn all(leader_state: &LeaderState) -> Value {
+/// Returns the configuration with the defaults of all that can be changed at run time.
+fn defaults(leader_state: &LeaderState) -> Value {
+    let mut defaults = all(leader_state, &ScheduleConfig::default());
+    defaults["schedule"]["store-limit"] = json!({});
+    defaults
+}
+
+fn all(leader_state: &LeaderState, config: &ScheduleConfig) -> Value {
     json!({
         "client-urls": leader_state.identity.client_url,
         "advertise-client-urls": leader_state.identity.client_url,
@@ -35,9 +43,9 @@ fn all(leader_state: &LeaderState) -> Value {
         "tso-update-physical-interval": "50ms",
         "cluster-version": cluster_version(leader_state),
         "quota-backend-bytes": leader_state.config.quota_backend_bytes.to_string(),
-        "schedule": schedule(leader_state),
-        "replication": leader_state.settings().replication_json(),
-        "pd-server": leader_state.settings().server_json(),
+        "schedule": schedule(leader_state, config),
+        "replication": config.replication_json(),
+        "pd-server": config.server_json(),
         "replication-mode": fixed_config::replication_mode(),
         "label-property": {},
         "keyspace": { "pre-alloc": leader_state.config.initial_keyspaces },
@@ -45,11 +53,13 @@ fn all(leader_state: &LeaderState) -> Value {
 }
 
 /// Returns the `schedule` section, with effective values for the derived settings.
-fn schedule(leader_state: &LeaderState) -> Value {
-    let config = leader_state.settings();
+fn schedule(leader_state: &LeaderState, config: &ScheduleConfig) -> Value {
     let mut section = config.schedule_json();
     section["max-merge-region-keys"] = json!(config.merge_keys_max());
-    section["store-limit"] = stores::limits_of(&config, &leader_state.peek().stores());
+    if config.high_space_ratio <= 0.0 {
+        section["high-space-ratio"] = json!(((1.0 - config.ample_space()).clamp(0.0, 0.999_999) * 1e6).round() / 1e6);
+    }
+    section["store-limit"] = stores::limits_of(config, &leader_state.peek().stores());
     section
 }
 
@@ -82,6 +92,11 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], body: &Value,
         outcome.map_err(Failure::bad_request)?;
     }
     check_isolation(&leader_state.settings(), &config)?;
+    if config.high_space_ratio > 0.0 && config.high_space_ratio >= config.low_space_ratio {
+        return Err(Failure::bad_request(
+            "low-space-ratio should be larger than high-space-ratio; a high-space-ratio of 0 follows low-space-ratio",
+        ));
+    }
     check_rules_follow(leader_state, &config).map_err(Failure::bad_request)?;
     log_level.map_or(Ok(()), |level| process::set_log_level(&leader_state.config, level))?;
     change_settings(leader_state, |current| *current = config).await?;
@@ -92,9 +107,8 @@ pub(super) async fn set(leader_state: &LeaderState, path: &[&str], body: &Value,
 fn check_scheduler(entry: &Value) -> Result<(), Failure> {
     let mut args = entry["args"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let is_supported = match entry["type"].as_str() {
-        Some("evict-leader") => args.all(|store| store.parse::<u64>().is_ok()),
+        Some("evict-leader" | "grant-leader") => args.all(|store| store.parse::<u64>().is_ok()),
         Some("balance-leader" | "balance-region" | "hot-region" | "balance-core") => args.all(str::is_empty),
-        // One of the stock PD's defaults. Leaders always leave a slow store.
         Some("evict-slow-store") => args.next().is_none(),
         _ => false,
     };

@@ -12,7 +12,7 @@ use crate::leader::stores::removal::forget_stores;
 use base::UnixTime;
 use net::HttpRequest;
 use pd_core::region_tree::StoreTotals;
-use pd_core::schedule::config::{ScheduleConfig, Weight, as_float};
+use pd_core::schedule::config::{LeaderPolicy, ScheduleConfig, Weight, as_float};
 use pd_core::schedule::duration;
 use pd_core::schedule::store_limit::Rates;
 use pd_core::state::ClusterError;
@@ -143,7 +143,7 @@ pub(super) async fn remove(leader_state: &LeaderState, id: &str, query: &Query) 
         return Err(Failure::bad_request(text));
     }
     leader_state.write(|state| state.remove_store(id, force)).await?.map_err(failure)?;
-    ok(json!("The store is set as Offline."))
+    super::schedulers::ok_unless_halted(leader_state, "The store is set as Offline.")
 }
 
 /// `DELETE /stores/remove-tombstone`. Keeps the tombstones on which a region still has a peer.
@@ -268,6 +268,9 @@ fn to_json(leader_state: &LeaderState, store: metapb::Store) -> Value {
     let labels: Vec<Value> =
         store.labels.iter().map(|label| json!({ "key": label.key, "value": label.value })).collect();
     let mut status = status(&report, store.last_heartbeat, totals, leader_state.settings().weight(store.id));
+    if leader_state.settings().leader_schedule_policy == LeaderPolicy::Size {
+        status["leader_score"] = json!(totals.leader_size_mib);
+    }
     // The state's name hides that a store which is being removed sends no heartbeats.
     if leader_state.stores.silence(store.id) >= pd_core::schedule::DISCONNECTED_AFTER {
         status["is_silent"] = json!(true);

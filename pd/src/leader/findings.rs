@@ -58,6 +58,8 @@ fn scheduling_facts(leader_state: &LeaderState) -> SchedulingFacts {
     let checkers = [Checker::Replica, Checker::Split, Checker::Merge].map(|checker| checker.name().to_owned());
     let names = scheduler.schedulers().into_iter().chain(checkers);
     SchedulingFacts {
+        is_halted: scheduler.config().halt_scheduling,
+        granted_stores: scheduler.config().schedulers.grant_leader.iter().copied().collect(),
         evicted_stores: scheduler.config().schedulers.evict_leader.iter().copied().collect(),
         paused: names.filter(|name| scheduler.is_paused(name, executor::now())).collect(),
     }

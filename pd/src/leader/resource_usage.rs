@@ -2,7 +2,7 @@
 
 use super::handle::LeaderState;
 use pd_core::resource::{Bucket, add_consumption};
-use pd_core::state::{GroupId, State, token_bucket};
+use pd_core::state::{GroupId, ResourceGroupError, State, token_bucket};
 use proto::resource_manager::*;
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -32,14 +32,26 @@ impl UsageTable {
         usage
     }
 
-    /// Adds the tokens in a group's new settings to its bucket.
-    pub(crate) fn deposit(&self, state: &State, group: &mut ResourceGroup) {
-        let tokens = token_bucket(group).map_or(0.0, |bucket| bucket.tokens);
-        self.of(state, group).bucket.deposit(tokens);
+    /// Stores a group's settings, and adds their tokens to its bucket.
+    pub(crate) fn put(
+        &self,
+        state: &mut State,
+        mut group: ResourceGroup,
+        must_exist: bool,
+    ) -> Result<(), ResourceGroupError> {
+        if must_exist {
+            state.resource_group(&GroupId::of(&group))?;
+        }
+        state.put_resource_group(group.clone())?;
+        let tokens = token_bucket(&mut group).map_or(0.0, |bucket| bucket.tokens);
+        self.of(state, &mut group).bucket.deposit(tokens);
+        Ok(())
     }
 
-    pub(crate) fn forget(&self, group: &GroupId) {
+    pub(crate) fn delete(&self, state: &mut State, group: &GroupId) -> Result<(), ResourceGroupError> {
+        state.delete_resource_group(group)?;
         self.0.borrow_mut().remove(group);
+        Ok(())
     }
 
     /// Adds the current tokens to a group's settings, and its consumption if `with_stats` is set.

@@ -34,6 +34,8 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
         ("grpc.health.v1.Health", "Check" | "Watch") => Anyone,
         ("diagnosticspb.Diagnostics", "server_info") => MONITOR,
         ("diagnosticspb.Diagnostics", "search_log") => TIDB,
+        // The records show the activity of all tenants.
+        ("resource_usage_agent.ResourceMeteringPubSub", "Subscribe") => MONITOR,
 
         ("cdcpb.ChangeData", "EventFeed" | "EventFeedV2") => Feed,
         ("backup.Backup", "backup") => Change(Roles::BACKUP),
@@ -232,10 +234,15 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
     let parts: Vec<&str> = path.trim_end_matches('/').split('/').skip(1).collect();
     Some(match (port, method, &parts[..]) {
         (Port::Status, "GET", ["ready"]) => Anyone,
+        (Port::Status, "GET", ["usage"]) => MONITOR,
         (Port::Status, "GET", [] | ["metrics" | "status" | "region"]) => MONITOR,
         (Port::Status, "GET", ["config" | "engine_type"]) => OPERATOR,
-        (Port::Status, "POST", ["config"]) => TIDB_CHANGE,
+        (Port::Status, "GET", ["config", "overrides"]) => OPERATOR,
+        (Port::Status, "POST", ["config"] | ["config", "check"]) => TIDB_CHANGE,
+        (Port::Status, "PUT", ["config", "reload"] | ["log-level"]) => TIDB_CHANGE,
         (Port::Status, "GET", ["consistency" | "survey"]) => ADMIN,
+        (Port::Status, "POST", ["compact"]) => ADMIN_CHANGE,
+        (_, "GET", ["debug", "pprof", ..]) | (Port::Pd, "GET", ["pd", "api", "v1", "debug", "pprof", ..]) => ADMIN,
 
         (Port::Pd, "GET", ["health"] | ["pd", "ping"] | ["pd", "api", "v2", "ready" | "readyz"]) => Anyone,
         (Port::Pd, "GET", ["version"] | ["pd", "api", "v2", "members"]) => User,
@@ -252,6 +259,8 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         (Port::Pd, "PUT" | "DELETE", ["pd", "api", "v2", "maintenance", ..]) => ADMIN_CHANGE,
         (Port::Pd, "GET", ["pd", "api", "v2", "affinity-groups", ..]) => OPERATOR,
         (Port::Pd, _, ["pd", "api", "v2", "affinity-groups", ..]) => TIDB_CHANGE,
+        (Port::Pd, "GET", ["resource-manager", "api", "v1", "config", ..]) => OPERATOR,
+        (Port::Pd, _, ["resource-manager", "api", "v1", "config", ..]) => ADMIN_CHANGE,
         (Port::Pd, "GET", ["basalt", "user"]) => User,
         (Port::Pd, "GET", ["basalt", "authorization"]) => ADMIN,
         // Its handler logs the change itself, with the details.

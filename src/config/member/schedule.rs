@@ -52,6 +52,11 @@ pub(super) fn items(settings: &[Setting], notes: &mut Notes) -> Result<Vec<(Stri
             "{place}: invalid {key}: `{level}` must be one of replication.location-labels, which are {labels:?}"
         );
     }
+    // Earlier releases start with such a file.
+    if config.high_space_ratio > 0.0 && config.high_space_ratio >= config.low_space_ratio {
+        notes.warnings.push("schedule.high-space-ratio has no effect; it must be below low-space-ratio".to_owned());
+        items.retain(|(name, _)| name != "high-space-ratio");
+    }
     Ok(items)
 }
 

@@ -79,7 +79,7 @@ fn faulty_and_unsupported_settings_are_refused() {
 fn a_file_of_pd_sets_the_member_and_the_new_cluster() {
     let text = "name = 'file'\ndata-dir = 'file'\nlease = 3\nquota-backend-bytes = '1GiB'\nforce-new-cluster = false\n\
                 [security]\ncacert-path = 'ca'\ncert-path = 'file'\n[log]\nlevel = 'debug'\n\
-                [schedule]\nleader-schedule-limit = 9\nhigh-space-ratio = 0.5\ntolerant-size-ratio = 0.0\n\
+                [schedule]\nleader-schedule-limit = 9\nwitness-schedule-limit = 5\nhot-regions-reserved-days = 0\n\
                 hot-regions-write-interval = '10m'\n[[schedule.schedulers]]\ntype = 'label'\n\
                 [replication]\nlocation-labels = ['dc']\nenable-placement-rules = true\n[dashboard]\ninternal-proxy = true";
     let (config, notes) = load(text, "--name flag --cert flag").expect("valid");
@@ -91,7 +91,7 @@ fn a_file_of_pd_sets_the_member_and_the_new_cluster() {
     assert_eq!(json!(server.initial_settings), json!([["location-labels", ["dc"]], ["leader-schedule-limit", 9]]));
     assert_eq!(notes.ignored, ["dashboard.internal-proxy", "lease", "schedule.schedulers"]);
     assert!(
-        matches!(&notes.warnings[..], [warning] if warning.contains("high-space-ratio has no effect")),
+        matches!(&notes.warnings[..], [warning] if warning.contains("witness-schedule-limit has no effect")),
         "{notes:?}"
     );
 

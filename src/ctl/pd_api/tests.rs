@@ -87,6 +87,12 @@ fn commands_become_the_requests_of_pd_ctl() {
         ("show --status paused", "GET /schedulers?status=paused null"),
         ("add evict-leader-scheduler 3", r#"POST /schedulers {"name":"evict-leader-scheduler","store_id":3}"#),
         ("remove evict-leader-scheduler-3", "DELETE /schedulers/evict-leader-scheduler-3 null"),
+        (
+            "add scatter-range-scheduler 61 62ff t",
+            r#"POST /schedulers {"end_key":"%62%FF","name":"scatter-range-scheduler","range_name":"t","start_key":"%61"}"#,
+        ),
+        ("config grant-leader-scheduler", "GET /scheduler-config/grant-leader-scheduler/list null"),
+        ("config x set batch 2", r#"POST /scheduler-config/x/config {"batch":2.0}"#),
         ("resume all", r#"POST /schedulers/all {"delay":0}"#),
     ];
     assert_requests("scheduler", &schedulers);
@@ -107,7 +113,8 @@ fn malformed_commands_are_rejected() {
         ("operator", "add split-region 2 usekey, add split-region 2 scan 7a, add split-region 2 7a"),
         ("store", "label 7, label 7 zone, label 7 zone=a host, label 7 a b --delete, label 7 a=b -d -r"),
         ("region", "2 scan, key, key 6, key zz, check fine, check miss-peer 1, topread many, topread 3 4"),
-        ("scheduler", "pause all soon, show --status tired"),
+        ("scheduler", "pause all soon, show --status tired, add balance-range-scheduler, config x set batch"),
+        ("scheduler", "add scatter-range 6 7 t, add grant-leader-scheduler one, add grant-leader-scheduler 1 2"),
         ("member", "delete pd-1, delete id pd-1, leader"),
         ("config", "set max-replicas, show nonsense"),
     ] {

@@ -1,13 +1,14 @@
 //! The schedulers: balance-leader, balance-region and evict-leader.
 //!
-//! A store's *score* is its leader count (leader score) or the size of its peers (region score), divided by its weight.
-//! The region score is also scaled by the store's capacity.
+//! A store's *score* is the count or size of its leaders (leader score) or the size of its peers (region score), divided
+//! by its weight. The region score is also scaled by the store's capacity.
 //!
 //! Each call plans at most one operator and checks a bounded number of regions. A balance plan always narrows the gap
 //! between two stores, so the sum of squared scores falls and balancing terminates. It never worsens a region's fit.
 //! Any store can be a source, because rules and zones may confine its regions to stores that are all below the mean.
 //! Free space goes before scores: peers leave a store that is low on it, and none moves from ample space to less.
 
+use super::config::LeaderPolicy;
 use super::fit::{Layout, LeaderRank};
 use super::merge::is_fully_replicated;
 use super::operator::{Kind, Plan};
@@ -23,7 +24,7 @@ use proto::metapb::Peer;
 const SAMPLE_SIZE: usize = 8;
 /// Source stores per call: this many with the highest scores, and as many of the others.
 const SOURCES: usize = 6;
-/// Stores are balanced if their scores differ by less than `mean / TOLERANCE`.
+/// Without `tolerant-size-ratio`, stores are balanced if their scores differ by less than `mean / TOLERANCE`.
 const TOLERANCE: f64 = 50.0;
 /// A store sheds peers below this multiple of the free space at `low-space-ratio`. The margin keeps them from returning.
 const SHEDDING_SPACE: f64 = 0.75;
@@ -31,20 +32,24 @@ const SHEDDING_SPACE: f64 = 0.75;
 /// Plans a leader transfer to a store with a lower leader score.
 pub fn balance_leader(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     let stores = by_score(ctx, |store| ctx.leader_score(store.id));
-    let mean = mean(&stores);
-    sources(&stores, mean / TOLERANCE, prng).into_iter().find_map(|(score, source)| {
+    let by_size = ctx.cluster.config.leader_schedule_policy == LeaderPolicy::Size;
+    let tolerance = tolerance(ctx, &stores, by_size);
+    let mut sources = sources(&stores, tolerance, prng);
+    sources.retain(|(_, source)| !ctx.is_granted(source.id));
+    sources.into_iter().find_map(|(score, source)| {
         // The floor on weights prevents a division by zero.
         let weight = ctx.cluster.config.weight(source.id).leader.max(0.01);
-        // The source's score after it has given up one leader and the tolerance. The target must not end up above it.
-        let target_score_max = score - (1.0 + (mean / TOLERANCE).floor()) / weight;
-        let has_room = |peer: &Peer| {
-            let share = 1.0 / ctx.cluster.config.weight(peer.store_id).leader.max(0.01);
-            ctx.leader_score(peer.store_id) + share <= target_score_max && ctx.accepts_leaders(peer.store_id)
-        };
         let pick_transferee = |region: &Region| {
-            if ctx.is_placed_by_load(region, source.id) {
+            let amount = if by_size { region.size_mib() as f64 } else { 1.0 };
+            if amount <= 0.0 || ctx.is_placed_by_load(region, source.id) {
                 return None;
             }
+            // The source's score without this leader and the tolerance. The target must not end up above it.
+            let target_score_max = score - (amount + tolerance.floor()) / weight;
+            let has_room = |peer: &Peer| {
+                let share = amount / ctx.cluster.config.weight(peer.store_id).leader.max(0.01);
+                ctx.leader_score(peer.store_id) + share <= target_score_max && ctx.accepts_leaders(peer.store_id)
+            };
             // The scores are tested first, because ranking the peers costs a fit for each.
             let is_worthwhile = region.meta.peers.iter().any(has_room) && ctx.may_balance(region);
             is_worthwhile.then(|| ctx.pick_transferee(region, &[source.id]))?.filter(has_room)
@@ -64,8 +69,8 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
     if let Some(plan) = relieve_full_store(ctx, &stores, prng) {
         return Some(plan);
     }
-    let mean = mean(&stores);
-    sources(&stores, mean / TOLERANCE, prng).into_iter().find_map(|(score, source)| {
+    let tolerance = tolerance(ctx, &stores, true);
+    sources(&stores, tolerance, prng).into_iter().find_map(|(score, source)| {
         let totals = ctx.cluster.region_tree.store_totals(source.id);
         pick(ctx, totals, StoreTotals::peers_from, prng, |region| {
             let load = region.load_mib() as f64;
@@ -74,9 +79,9 @@ pub fn balance_region(ctx: &PlanContext<'_>, prng: &mut Prng) -> Option<Plan> {
                     (ctx.scale(source, load, capacity), ctx.scale(target, load, capacity));
                 // How far the source's score would still be above the target's after the move.
                 let gap = score - source_delta - target_score - target_delta;
-                gap >= (mean / TOLERANCE).max(source_delta.min(target_delta))
+                gap >= tolerance.max(source_delta.min(target_delta))
             };
-            let lighter = stores.iter().rev().take_while(|(other, _)| score - other > mean / TOLERANCE);
+            let lighter = stores.iter().rev().take_while(|(other, _)| score - other > tolerance);
             let has_space = |store: &&&StoreView| ctx.has_ample_space(store) || !ctx.has_ample_space(source);
             let mut targets = lighter.filter(narrows_gap).map(|(_, store)| store).filter(has_space).peekable();
             targets.peek()?;
@@ -154,6 +159,17 @@ fn by_score<'a>(ctx: &PlanContext<'a>, score: impl Fn(&StoreView) -> f64) -> Vec
     stores
 }
 
+/// Returns the difference of scores within which stores count as balanced. The scores are in MiB if `by_size` is set.
+fn tolerance(ctx: &PlanContext<'_>, stores: &[(f64, &StoreView)], by_size: bool) -> f64 {
+    let ratio = ctx.cluster.config.tolerant_size_ratio;
+    if ratio <= 0.0 {
+        return mean(stores) / TOLERANCE;
+    }
+    let totals = stores.iter().filter_map(|(_, store)| ctx.cluster.region_tree.store_totals(store.id));
+    let (mib, peers) = totals.fold((0, 0), |(mib, peers), totals| (mib + totals.load_mib, peers + totals.regions()));
+    if by_size { ratio * mib as f64 / peers.max(1) as f64 } else { ratio }
+}
+
 fn mean(stores: &[(f64, &StoreView)]) -> f64 {
     let sum: f64 = stores.iter().map(|(score, _)| score).sum();
     if stores.is_empty() { 0.0 } else { sum / stores.len() as f64 }
@@ -194,6 +210,22 @@ mod tests {
             [Step::AddLearner(new), .., Step::RemovePeer(old)] => Some((new.store_id, old.store_id)),
             steps => panic!("{steps:?}"),
         }
+    }
+
+    #[test]
+    fn high_space_ratio_decides_which_stores_get_peers() {
+        let gains = |high_space_ratio, free: u64| {
+            let mut env = TestCluster::new(4);
+            env.config.high_space_ratio = high_space_ratio;
+            for id in 10..30_u64 {
+                env.report(heartbeat(id, (&id.to_string(), &(id + 1).to_string()), 1, &[1, 2, 3].map(voter)));
+            }
+            for (store, free) in env.stores.values_mut().zip([90, 90, 90, free]) {
+                (store.capacity, store.available) = (100 << 30, free << 30);
+            }
+            balance_region(&env.context(), &mut Prng::new(1)).is_some()
+        };
+        assert_eq!([gains(0.0, 40), gains(0.5, 40), gains(0.0, 25), gains(0.78, 25)], [true, false, false, true]);
     }
 
     #[test]

@@ -1,11 +1,15 @@
 //! The scheduling configuration, with PD's names, defaults and JSON format.
 
+use super::hot_thresholds::HotThresholds;
+use super::key_ranges::KeyRange;
 use super::replica::Repair;
+pub use super::schedulers::Schedulers;
 use super::store_limit::Rates;
-use super::{BALANCE_CORE, BALANCE_LEADER, BALANCE_REGION, HOT_REGION, duration, fixed_config};
+use super::{duration, fixed_config};
 use base::UnixTime;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 pub(super) const LABELS_MAX: usize = 16;
@@ -24,6 +28,10 @@ const TTL_SETTINGS: [&str; 10] = [
     "hot-region-schedule-limit",
     "enable-location-replacement",
 ];
+
+/// Unless `high-space-ratio` is set, ample space is this multiple of the free space at `low-space-ratio`. The margin
+/// keeps a store that has shed peers from getting them back.
+const AMPLE_SPACE: f64 = 1.5;
 
 /// Marks a persisted configuration that holds only the differences from the defaults.
 const ONLY_CHANGED: &str = "only-changed";
@@ -80,6 +88,17 @@ pub struct ScheduleConfig {
     /// A store gets no new peer if more than this fraction of its capacity is used.
     #[default(0.8)]
     pub low_space_ratio: f64,
+    /// Above this fraction of its capacity, a store gets peers only if no other store can. 0 follows `low_space_ratio`.
+    pub high_space_ratio: f64,
+    /// Stores count as balanced within this many leaders, or regions of average size. 0 means 2% of the mean score.
+    pub tolerant_size_ratio: f64,
+    /// What `balance-leader-scheduler` evens out.
+    pub leader_schedule_policy: LeaderPolicy,
+    /// Whether regions of different tables are merged. It applies only to the key type `table`.
+    #[default(true)]
+    pub enable_cross_table_merge: bool,
+    /// Stops all checkers and schedulers. Running operators, and those that a client requests, go on.
+    pub halt_scheduling: bool,
     /// Interval between patrol batches while there is work. PD's default is 10 ms. Ours is 100 ms, which is cheaper and
     /// suffices because heartbeats trigger the urgent checks.
     #[default(Duration::from_millis(100))]
@@ -105,6 +124,23 @@ pub struct ScheduleConfig {
     pub disabled_repairs: BTreeSet<Repair>,
     /// Overrides with a TTL, by setting name.
     pub temporary: BTreeMap<String, Temporary>,
+    /// The thresholds of `balance-hot-region-scheduler`.
+    pub hot_thresholds: HotThresholds,
+    /// The disjoint ranges of `scatter-range-scheduler-{name}`, by name.
+    pub scatter_ranges: BTreeMap<String, KeyRange>,
+    /// The pauses of schedulers and checkers, by name.
+    pub pauses: BTreeMap<String, Range<UnixTime>>,
+}
+
+/// What a store's leader score measures.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LeaderPolicy {
+    /// The number of its leaders.
+    #[default]
+    Count,
+    /// The size of their regions, in MiB.
+    Size,
 }
 
 /// A value that overrides a setting until it expires.
@@ -123,25 +159,6 @@ pub struct Weight {
     pub leader: f64,
     #[default(1.0)]
     pub region: f64,
-}
-
-/// The enabled schedulers.
-#[derive(Clone, Debug, PartialEq, Eq, smart_default::SmartDefault)]
-pub struct Schedulers {
-    /// `balance-leader-scheduler`.
-    #[default(true)]
-    pub balance_leader: bool,
-    /// `balance-region-scheduler`.
-    #[default(true)]
-    pub balance_region: bool,
-    /// `balance-hot-region-scheduler`.
-    #[default(true)]
-    pub hot_region: bool,
-    /// `balance-core-scheduler`.
-    #[default(true)]
-    pub balance_core: bool,
-    /// Stores of `evict-leader-scheduler-{id}`.
-    pub evict_leader: BTreeSet<u64>,
 }
 
 /// Why a setting is rejected.
@@ -169,6 +186,15 @@ impl ScheduleConfig {
         }
     }
 
+    /// Returns the fraction of its capacity that a store with ample space has free.
+    pub fn ample_space(&self) -> f64 {
+        if self.high_space_ratio > 0.0 {
+            1.0 - self.high_space_ratio.min(self.low_space_ratio)
+        } else {
+            (1.0 - self.low_space_ratio) * AMPLE_SPACE
+        }
+    }
+
     /// Returns the store limit of `store`.
     pub fn rates(&self, store: u64) -> Rates {
         self.store_limit.get(&store).copied().unwrap_or(self.default_store_limit)
@@ -184,6 +210,7 @@ impl ScheduleConfig {
         self.store_limit.remove(&store);
         self.store_weight.remove(&store);
         self.schedulers.evict_leader.remove(&store);
+        self.schedulers.grant_leader.remove(&store);
     }
 
     /// Returns PD's `schedule` section.
@@ -208,6 +235,11 @@ impl ScheduleConfig {
             "hot-region-schedule-limit": self.hot_region_schedule_limit,
             "max-movable-hot-peer-size": self.max_movable_hot_peer_size,
             "low-space-ratio": self.low_space_ratio,
+            "high-space-ratio": self.high_space_ratio,
+            "tolerant-size-ratio": self.tolerant_size_ratio,
+            "leader-schedule-policy": self.leader_schedule_policy,
+            "enable-cross-table-merge": self.enable_cross_table_merge.to_string(),
+            "halt-scheduling": self.halt_scheduling.to_string(),
             "patrol-region-interval": duration::print(self.patrol_region_interval),
             "enable-joint-consensus": self.enable_joint_consensus.to_string(),
             "store-limit": limits,
@@ -252,6 +284,8 @@ impl ScheduleConfig {
         let temporary: Map<String, Value> = temporary
             .map(|(name, Temporary { value, until })| (name.clone(), json!({ "value": value, "until": until.0 })))
             .collect();
+        let pause_json = |period: &Range<UnixTime>| json!({ "from": period.start.0, "until": period.end.0 });
+        let pauses: Map<_, _> = self.pauses.iter().map(|(name, period)| (name.clone(), pause_json(period))).collect();
         json!({
             "schedule": self.schedule_json(),
             "replication": self.replication_json(),
@@ -259,15 +293,19 @@ impl ScheduleConfig {
             "default-store-limit": self.default_store_limit.to_json(),
             "store-weight": weights,
             "temporary": temporary,
+            "hot-region": self.hot_thresholds.to_json(),
+            "scatter-range": self.scatter_ranges,
+            "pauses": pauses,
             "batch": { "balance-leader": self.balance_leader_batch, "evict-leader": self.evict_leader_batch },
         })
     }
 
     /// Loads what [`ScheduleConfig::to_persisted`] of any version wrote, skipping unknown or invalid items. Older
-    /// versions persisted all settings, including their default `merge-schedule-limit` of 0, which is ignored.
+    /// versions persisted all settings, including two defaults that have changed since. Those are ignored.
     pub fn restore(&mut self, persisted: &Value) {
         let is_old_default = |name: &str, value: &Value| {
-            persisted[ONLY_CHANGED].is_null() && name == "merge-schedule-limit" && *value == 0
+            persisted[ONLY_CHANGED].is_null()
+                && (name == "high-space-ratio" || (name == "merge-schedule-limit" && *value == 0))
         };
         for section in ["schedule", "replication", "pd-server"] {
             for (name, value) in persisted[section].as_object().into_iter().flatten() {
@@ -283,6 +321,17 @@ impl ScheduleConfig {
         for (name, item) in persisted["temporary"].as_object().into_iter().flatten() {
             if let Some(until) = item["until"].as_u64() {
                 self.temporary.insert(name.clone(), Temporary { value: item["value"].clone(), until: UnixTime(until) });
+            }
+        }
+        for (name, value) in persisted["hot-region"].as_object().into_iter().flatten() {
+            let _ = self.hot_thresholds.set(name, value);
+        }
+        for (name, range) in persisted["scatter-range"].as_object().into_iter().flatten() {
+            self.scatter_ranges.extend(serde_json::from_value(range.clone()).map(|range| (name.clone(), range)));
+        }
+        for (name, period) in persisted["pauses"].as_object().into_iter().flatten() {
+            if let (Some(from), Some(until)) = (period["from"].as_u64(), period["until"].as_u64()) {
+                self.pauses.insert(name.clone(), UnixTime(from)..UnixTime(until));
             }
         }
         for (store, weight) in persisted["store-weight"].as_object().into_iter().flatten() {
@@ -361,6 +410,13 @@ impl ScheduleConfig {
             "low-space-ratio" => {
                 self.low_space_ratio = as_float(value).filter(|n| (0.0..=1.0).contains(n)).ok_or_else(bad)?;
             }
+            "high-space-ratio" => self.high_space_ratio = as_float(value).filter(|n| *n < 1.0).ok_or_else(bad)?,
+            "tolerant-size-ratio" => self.tolerant_size_ratio = as_float(value).ok_or_else(bad)?,
+            "leader-schedule-policy" => {
+                self.leader_schedule_policy = serde_json::from_value(value.clone()).map_err(|_| bad())?;
+            }
+            "enable-cross-table-merge" => self.enable_cross_table_merge = as_bool(value).ok_or_else(bad)?,
+            "halt-scheduling" => self.halt_scheduling = as_bool(value).ok_or_else(bad)?,
             "patrol-region-interval" => {
                 self.patrol_region_interval = time().ok().filter(|time| !time.is_zero()).ok_or_else(bad)?;
             }
@@ -390,62 +446,6 @@ fn merge_objects(mut all: Value, more: Value) -> Value {
         all.extend(more);
     }
     all
-}
-
-impl Schedulers {
-    /// Returns the names of the schedulers that take no arguments, and whether each is enabled.
-    pub fn switches(&self) -> [(&'static str, bool); 4] {
-        [
-            (BALANCE_LEADER, self.balance_leader),
-            (BALANCE_REGION, self.balance_region),
-            (HOT_REGION, self.hot_region),
-            (BALANCE_CORE, self.balance_core),
-        ]
-    }
-
-    /// Enables or disables one of the [`switches`](Self::switches). Returns false for any other name.
-    pub fn switch(&mut self, name: &str, is_enabled: bool) -> bool {
-        match name {
-            BALANCE_LEADER => self.balance_leader = is_enabled,
-            BALANCE_REGION => self.balance_region = is_enabled,
-            HOT_REGION => self.hot_region = is_enabled,
-            BALANCE_CORE => self.balance_core = is_enabled,
-            _ => return false,
-        }
-        true
-    }
-
-    fn to_json(&self) -> Value {
-        let entry = |kind: &str, disable: bool, args: Vec<String>| json!({ "type": kind, "args": args, "disable": disable, "args-payload": "" });
-        let mut list = vec![
-            entry("balance-leader", !self.balance_leader, vec![]),
-            entry("balance-region", !self.balance_region, vec![]),
-            entry("hot-region", !self.hot_region, vec![]),
-            entry("balance-core", !self.balance_core, vec![]),
-        ];
-        list.extend(self.evict_leader.iter().map(|store| entry("evict-leader", false, vec![store.to_string()])));
-        Value::from(list)
-    }
-
-    fn from_json(list: &Value) -> Option<Schedulers> {
-        // The lists of older versions lack the schedulers for load, which are then enabled.
-        let mut schedulers = Schedulers { balance_leader: false, balance_region: false, ..Schedulers::default() };
-        for entry in list.as_array()? {
-            let is_enabled = entry["disable"] != Value::Bool(true);
-            match entry["type"].as_str()? {
-                "balance-leader" => schedulers.balance_leader = is_enabled,
-                "balance-region" => schedulers.balance_region = is_enabled,
-                "hot-region" => schedulers.hot_region = is_enabled,
-                "balance-core" => schedulers.balance_core = is_enabled,
-                "evict-leader" if is_enabled => {
-                    let stores = entry["args"].as_array()?.iter();
-                    schedulers.evict_leader.extend(stores.filter_map(|store| store.as_str()?.parse::<u64>().ok()));
-                }
-                _ => {}
-            }
-        }
-        Some(schedulers)
-    }
 }
 
 /// Parses an integer or a string of digits; `pd-ctl` sends either.

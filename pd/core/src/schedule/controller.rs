@@ -83,6 +83,8 @@ pub struct Controller {
     pub verdicts: Verdicts,
     /// The key ranges of the running range job.
     pub distributed: KeyRanges,
+    /// The key ranges of the scatter-range schedulers.
+    pub scattered: KeyRanges,
     records: VecDeque<Record>,
     /// Until when each region is not scheduled because its operator has failed.
     cooldowns: BTreeMap<u64, Instant>,

@@ -33,6 +33,25 @@ pub struct EvacuationProgress {
     left_seconds: Option<u64>,
     /// Why a replica cannot move.
     blocked_by: Option<String>,
+    #[serde(skip)]
+    mib_per_second: f64,
+}
+
+impl EvacuationProgress {
+    /// Returns the fraction of the replicas that have moved.
+    pub fn fraction(&self) -> f64 {
+        self.moved_replicas as f64 / (self.moved_replicas + self.left_replicas).max(1) as f64
+    }
+
+    /// Returns the average rate so far, assuming that the moved replicas were as large as the remaining ones.
+    pub fn mib_per_second(&self) -> f64 {
+        self.mib_per_second
+    }
+
+    /// Returns the time left, unless nothing has moved yet or a replica cannot move.
+    pub fn left_seconds(&self) -> Option<u64> {
+        self.left_seconds
+    }
 }
 
 impl fmt::Display for EvacuationProgress {
@@ -70,10 +89,13 @@ impl Evacuations {
         let (evacuation, totals) = (self.0.get(&store)?, ctx.cluster.region_tree.store_totals(store)?);
         let (left_replicas, moved_replicas) = (totals.regions(), evacuation.peers.saturating_sub(totals.regions()));
         let mut regions = totals.peers_from(0).take(BATCH).filter_map(|id| ctx.cluster.region(id));
-        let blocked_by = regions.find_map(|region| obstacle(ctx, region, store));
+        let halt = ctx.cluster.config.halt_scheduling.then(|| "scheduling is halted".to_owned());
+        let blocked_by = halt.or_else(|| regions.find_map(|region| obstacle(ctx, region, store)));
         let elapsed = ctx.cluster.now.since(evacuation.started).as_secs();
         let left_seconds = (elapsed * left_replicas).checked_div(moved_replicas).filter(|_| blocked_by.is_none());
-        Some(EvacuationProgress { moved_replicas, left_replicas, left_seconds, blocked_by })
+        let moved_mib = totals.load_mib as f64 / left_replicas.max(1) as f64 * moved_replicas as f64;
+        let mib_per_second = moved_mib / elapsed.max(1) as f64;
+        Some(EvacuationProgress { moved_replicas, left_replicas, left_seconds, blocked_by, mib_per_second })
     }
 }
 
@@ -113,6 +135,8 @@ mod tests {
         env.now = NOW + Duration::from_secs(10);
         let text = |env: &TestCluster| evacuations.progress(&env.context(), 1).expect("a drain").to_string();
         assert_eq!(text(&env), "1 of 4 replicas moved, about 30s left");
+        let progress = evacuations.progress(&env.context(), 1).expect("a drain");
+        assert_eq!((progress.fraction(), progress.mib_per_second()), (0.25, 0.5));
         env.stores.insert(2, labelled(2, "zone=b"));
         assert_eq!(text(&env), "1 of 4 replicas moved; no other store with free space meets rule g/0 for region 2");
     }

@@ -6,18 +6,15 @@ use serde_json::{Value, json};
 pub fn schedule() -> Value {
     json!({
         "affinity-schedule-limit": 0,
-        "enable-cross-table-merge": "true",
         "enable-debug-metrics": "false",
         "enable-diagnostic": "true",
         "enable-heartbeat-breakdown-metrics": "false",
         "enable-one-way-merge": "false",
         "enable-tikv-split-region": "true",
         "enable-witness": "false",
-        "high-space-ratio": 0.7,
         "hot-region-cache-hits-threshold": 3,
         "hot-regions-reserved-days": 0,
         "hot-regions-write-interval": "10m0s",
-        "leader-schedule-policy": "count",
         "max-store-preparing-time": "48h0m0s",
         "region-score-formula-version": "v1",
         "scheduler-max-waiting-operator": 5,
@@ -25,7 +22,6 @@ pub fn schedule() -> Value {
         "slow-store-evicting-affected-store-ratio-threshold": 0.3,
         "store-limit-version": "v1",
         "switch-witness-interval": "1h0m0s",
-        "tolerant-size-ratio": 0,
         "witness-schedule-limit": 4,
     })
 }

@@ -33,7 +33,7 @@ impl HotMove {
         let region = ctx.cluster.region(self.region).filter(is_free)?;
         let leads = self.method != Method::MoveFollower;
         let old = peer_on(region, self.from).filter(|old| is_leader_peer(region, old) == leads)?;
-        if leads && !ctx.accepts_leaders(self.to) {
+        if leads && (!ctx.accepts_leaders(self.to) || ctx.is_granted(self.from)) {
             return None;
         }
         let (desc, steps) = match self.method {

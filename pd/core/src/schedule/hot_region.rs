@@ -5,6 +5,7 @@
 //! alone, so that they do not undo each other's work.
 
 use super::hot_move::{HotMove, Method};
+use super::hot_thresholds::HotThresholds;
 use super::load::{HOT_PEER_MIN, HotPeer, STORE_LOAD_MIN, StoreLoad};
 use super::placement::PlanContext;
 use super::spread::{BATCH_MAX, Bin, COOLDOWN};
@@ -66,7 +67,8 @@ impl HotScheduler {
         let mean = Bin::mean(bins.values().map(|(bin, _)| *bin));
         bins.retain(|_, (_, load)| load.is_settled());
         let is_source = |id: &u64, bin: &Bin, load: &StoreLoad| {
-            let is_overloaded = bin.is_overloaded(mean, load.tolerance()) && ctx.controller.loads.has_busy_core(load);
+            let tolerance = ctx.cluster.config.hot_thresholds.scale(load.tolerance());
+            let is_overloaded = bin.is_overloaded(mean, tolerance) && ctx.controller.loads.has_busy_core(load);
             bin.load >= STORE_LOAD_MIN && is_overloaded && !self.skipped.contains_key(id)
         };
         let sources = bins.iter().filter(|(id, (bin, load))| is_source(id, bin, load));
@@ -91,6 +93,8 @@ impl HotScheduler {
         let is_movable =
             |peer: &&HotPeer| peer.is_steady && !self.cooldowns.contains_key(&peer.region) && is_free(peer.region);
         let mut peers: Vec<HotPeer> = bins[&source].1.peers().values().filter(is_movable).copied().collect();
+        let thresholds = &ctx.cluster.config.hot_thresholds;
+        peers.retain(|peer| thresholds.is_worth_moving(peer));
         peers.sort_by(|a, b| b.load.total_cmp(&a.load));
         peers.truncate(PEERS_MAX);
         let mut targets: Vec<u64> = bins.iter().filter(|(_, (bin, _))| bin.level() < mean).map(|(id, _)| *id).collect();
@@ -99,7 +103,7 @@ impl HotScheduler {
         let now = ctx.cluster.now;
         while self.waiting.len() < BATCH_MAX && !bins[&source].0.is_relieved(mean) {
             let candidates = peers.iter().flat_map(|peer| candidates(ctx, bins, source, peer, &targets));
-            let ranked = rank(bins, mean, candidates);
+            let ranked = rank(bins, mean, thresholds, candidates);
             let allowed = ranked.iter().take(CHECKS_MAX).find(|(hot_move, _)| hot_move.plan(ctx).is_some());
             let Some(&(hot_move, load)) = allowed else {
                 self.skipped.extend((!ranked.is_empty()).then_some((source, now + RETRY_AFTER)));
@@ -147,11 +151,17 @@ fn candidates(
 
 /// Returns the moves that gain enough, by how well they even out their two stores. Moves that keep their target near
 /// the mean come first, and among them leader transfers, which copy no data.
-fn rank(bins: &Bins<'_>, mean: f64, candidates: impl Iterator<Item = (HotMove, f64)>) -> Vec<(HotMove, f64)> {
+fn rank(
+    bins: &Bins<'_>,
+    mean: f64,
+    thresholds: &HotThresholds,
+    candidates: impl Iterator<Item = (HotMove, f64)>,
+) -> Vec<(HotMove, f64)> {
     let rank = |(hot_move, load): (HotMove, f64)| {
         let ((source, reports), target) = (bins.get(&hot_move.from)?, bins.get(&hot_move.to)?.0);
         let class = (!target.plus(load).is_relieved(mean), hot_move.method != Method::TransferLeader);
-        Some((class, source.level_after_move(target, load, reports.tolerance())?, target.level(), hot_move, load))
+        let level = source.level_after_move(target, load, thresholds.scale(reports.tolerance()))?;
+        Some((class, level, target.level(), hot_move, load))
     };
     let mut ranked: Vec<_> = candidates.filter_map(rank).collect();
     ranked.sort_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)).then(a.2.total_cmp(&b.2)));

@@ -46,6 +46,10 @@ pub struct HotPeer {
     pub is_leader: bool,
     pub size_mib: u64,
     pub load: f64,
+    /// Queries per second.
+    pub query_rate: f64,
+    /// Bytes read and written per second.
+    pub byte_rate: f64,
     /// Whether it had the same core and role, and a similar load, in all reports of the window. Only such peers move.
     pub is_steady: bool,
 }
@@ -93,6 +97,8 @@ impl Report {
             is_leader: peer.is_leader,
             size_mib: peer.size_mib,
             load: (peer.queries as f64 + byte_units(peer)) / seconds,
+            query_rate: peer.queries as f64 / seconds,
+            byte_rate: byte_units(peer) * BYTES_PER_UNIT / seconds,
             is_steady: false,
         };
         self.peers.extend(peers.map(hot_peer).filter(|peer| peer.load >= HOT_PEER_MIN).map(|peer| (peer.region, peer)));

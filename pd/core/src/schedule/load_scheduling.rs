@@ -87,7 +87,7 @@ impl Scheduler {
             self.expire_loads(now);
             self.stores_to_balance = self.controller.loads.stores().keys().rev().copied().collect();
         }
-        if !self.config.schedulers.hot_region || self.is_paused(HOT_REGION, now) {
+        if !self.config.schedulers.hot_region || self.is_stopped(HOT_REGION, now) {
             self.hot.waiting.clear();
         } else if is_due && self.is_prepared(now, region_tree) {
             self.plan_hot_moves(now, region_tree, prng);
@@ -133,7 +133,7 @@ impl Scheduler {
     /// Balances the cores of one store. Call it after [`finish_tick`](Self::finish_tick) until it returns false.
     pub fn balance_next_store(&mut self, now: Instant, region_tree: &RegionTree) -> bool {
         let Some(store) = self.stores_to_balance.pop() else { return false };
-        if self.config.schedulers.balance_core && !self.is_paused(BALANCE_CORE, now) {
+        if self.config.schedulers.balance_core && !self.is_stopped(BALANCE_CORE, now) {
             self.balance_cores(now, region_tree, store);
         }
         true

@@ -94,6 +94,7 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
             && is_past_interval(other)
             && !is_hot(ctx, other)
             && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
+            && super::tables::may_merge(config, region, other)
             && ctx.cluster.labels.may_merge(region, other)
             && ctx.cluster.rules.may_merge(region, other)
             && is_fully_replicated(ctx, other)

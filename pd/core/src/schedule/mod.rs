@@ -27,8 +27,10 @@ pub mod duration;
 mod evacuation;
 pub mod fit;
 pub mod fixed_config;
+mod grant_leader;
 mod hot_move;
 mod hot_region;
+pub mod hot_thresholds;
 pub mod influence;
 pub mod key_ranges;
 mod label_rule;
@@ -38,17 +40,20 @@ pub mod merge;
 mod moves;
 pub mod operator;
 mod patrol;
+mod pauses;
 pub mod placement;
 mod placement_state;
 pub mod range;
 pub mod replica;
 pub mod rules;
 pub mod scatter;
+mod schedulers;
 pub mod slot;
 mod spread;
 pub mod step;
 pub mod store_limit;
 pub mod stored;
+mod tables;
 #[cfg(test)]
 mod testing;
 mod verdicts;
@@ -75,7 +80,6 @@ use placement::PlanContext;
 use rules::PlacementRules;
 use scatter::{Groups, ScatterOptions};
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 use view::Cluster;
 
@@ -102,6 +106,12 @@ pub const BALANCE_CORE: &str = "balance-core-scheduler";
 pub const BALANCE_RANGE: &str = "balance-range-scheduler";
 /// The name of the evict-leader scheduler. Each instance appends `-{store_id}`.
 pub const EVICT_LEADER: &str = "evict-leader-scheduler";
+/// The name of the scheduler that moves leaders away from a slow store.
+pub const EVICT_SLOW_STORE: &str = "evict-slow-store-scheduler";
+/// The name of the grant-leader scheduler. One instance serves all its stores.
+pub const GRANT_LEADER: &str = "grant-leader-scheduler";
+/// The name of the scatter-range scheduler. Each instance appends `-{range_name}`.
+pub const SCATTER_RANGE: &str = "scatter-range-scheduler";
 
 /// The checkers, which examine each region in this order.
 #[derive(Clone, Copy, Debug)]
@@ -166,8 +176,11 @@ pub struct Scheduler {
     load_planned: Instant,
     /// The stores whose cores this tick has yet to balance, the next one last.
     stores_to_balance: Vec<u64>,
-    range_run: Option<range::Run>,
-    paused: BTreeMap<String, Range<Instant>>,
+    /// The running range job's id and progress.
+    range_run: Option<(u64, range::Run)>,
+    rotation: range::Rotation,
+    /// The end of each pause.
+    paused: BTreeMap<String, Instant>,
     started: Instant,
     patrol: Patrol,
     evacuations: evacuation::Evacuations,
@@ -187,7 +200,7 @@ pub struct TickOutput {
 impl Scheduler {
     /// Creates a scheduler without stores.
     pub fn new(config: ScheduleConfig, now: Instant) -> Scheduler {
-        Scheduler {
+        let mut scheduler = Scheduler {
             wait: config.patrol_region_interval,
             rules: PlacementRules::initial(&config),
             config,
@@ -201,11 +214,14 @@ impl Scheduler {
             load_planned: now,
             stores_to_balance: Vec::new(),
             range_run: None,
+            rotation: range::Rotation::default(),
             paused: BTreeMap::new(),
             started: now,
             patrol: Patrol::default(),
             evacuations: Default::default(),
-        }
+        };
+        scheduler.reset_rotation();
+        scheduler
     }
 
     /// Returns the configuration.
@@ -218,7 +234,9 @@ impl Scheduler {
         if let Some(rules) = self.rules.with_settings(&config) {
             self.set_rules(rules);
         }
-        self.config = config;
+        if std::mem::replace(&mut self.config, config).scatter_ranges != self.config.scatter_ranges {
+            self.reset_rotation();
+        }
     }
 
     /// Returns the placement rules.
@@ -310,14 +328,14 @@ impl Scheduler {
 
     /// The first part of a [`tick`](Self::tick). Returns the running operators' commands, and the regions to patrol.
     pub fn start_tick(&mut self, now: Instant, region_tree: &RegionTree) -> (Vec<ScheduleCommand>, Vec<u64>) {
-        let cluster = cluster!(self, now, region_tree);
-        let commands = self.controller.tick(&cluster);
+        let commands = self.controller.tick(&cluster!(self, now, region_tree));
         self.splits.evict_expired(self.config.split_merge_interval, now);
-        self.paused.retain(|_, period| period.end > now);
-        let is_paused = self.is_paused(BALANCE_RANGE, now);
-        self.range_run.iter_mut().for_each(|run| run.start_tick(&cluster, is_paused));
+        self.start_range_tick(now, region_tree);
+        let cluster = cluster!(self, now, region_tree);
         // Urgent regions keep their turn while no repair can start.
-        let can_repair = self.controller.is_below_limit(&cluster, Kind::Replica) && self.controller.ids_wanted() == 0;
+        let can_repair = !self.config.halt_scheduling
+            && self.controller.is_below_limit(&cluster, Kind::Replica)
+            && self.controller.ids_wanted() == 0;
         let mut ids = if can_repair { self.patrol.next_urgent(region_tree) } else { Vec::new() };
         ids.extend(self.evacuations.tick(&cluster).into_iter().filter(|_| can_repair));
         ids.extend(self.patrol.next_batch(region_tree));
@@ -341,7 +359,7 @@ impl Scheduler {
         commands.extend(self.schedule_load(now, region_tree, prng));
         let busy = !commands.is_empty()
             || self.patrol.is_busy()
-            || self.range_run.is_some()
+            || self.current_run().is_some()
             || self.controller.ids_wanted() > 0
             || self.controller.operators().next().is_some();
         let interval = self.config.patrol_region_interval.clamp(TICK_INTERVAL_MIN, TICK_INTERVAL_MAX);
@@ -364,15 +382,23 @@ impl Scheduler {
             Checker::Replica | Checker::Merge => None,
         };
         let checkers = [Checker::Replica, Checker::Split, Checker::Merge].into_iter();
-        let plan = checkers.filter(|checker| !self.is_paused(checker.name(), now)).find_map(run)?;
+        // A joint configuration needs two quorums and refuses splits, so a halt does not keep a region in it.
+        let may_run = |checker: &Checker| match checker {
+            Checker::Replica if view::is_joint(region) => !self.is_paused(checker.name(), now),
+            _ => !self.is_stopped(checker.name(), now),
+        };
+        let may_grant = || trigger == Trigger::Patrol && !self.is_stopped(GRANT_LEADER, now);
+        let grant = || may_grant().then(|| grant_leader::check(&ctx, region)).flatten();
+        let plan = checkers.filter(may_run).find_map(run).or_else(grant)?;
         self.start(now, region_tree, plan).ok().flatten()
     }
 
     fn schedule(&mut self, now: Instant, region_tree: &RegionTree, prng: &mut Prng) -> Vec<ScheduleCommand> {
         let mut commands = Vec::new();
-        let evicted: Vec<u64> = self.config.schedulers.evict_leader.iter().copied().collect();
-        for store in evicted {
-            if !self.is_paused(&format!("{EVICT_LEADER}-{store}"), now) {
+        let evicted = self.config.schedulers.evict_leader.iter().map(|id| (*id, format!("{EVICT_LEADER}-{id}")));
+        let slow = self.evicted_slow_store(now).map(|id| (id, EVICT_SLOW_STORE.to_owned()));
+        for (store, name) in Vec::from_iter(evicted.chain(slow)) {
+            if !self.is_stopped(&name, now) {
                 let evict = |ctx: &PlanContext<'_>, prng: &mut Prng| balance::evict_leader(ctx, store, prng);
                 let batch = self.config.evict_leader_batch;
                 commands.extend(self.run_batch(now, region_tree, (Kind::Leader, batch), prng, evict));
@@ -381,15 +407,21 @@ impl Scheduler {
         if !self.is_prepared(now, region_tree) {
             return commands;
         }
-        if self.config.schedulers.balance_leader && !self.is_paused(BALANCE_LEADER, now) {
+        if self.config.schedulers.balance_leader && !self.is_stopped(BALANCE_LEADER, now) {
             let batch = self.config.balance_leader_batch;
             commands.extend(self.run_batch(now, region_tree, (Kind::Leader, batch), prng, balance::balance_leader));
         }
-        if self.config.schedulers.balance_region && !self.is_paused(BALANCE_REGION, now) {
+        if self.config.schedulers.balance_region && !self.is_stopped(BALANCE_REGION, now) {
             let batch = (Kind::Region, REGION_BATCH);
             commands.extend(self.run_batch(now, region_tree, batch, prng, balance::balance_region));
         }
         commands
+    }
+
+    /// Returns the store of `evict-slow-store-scheduler`. Several slow stores would only exchange their leaders.
+    pub fn evicted_slow_store(&self, now: Instant) -> Option<u64> {
+        let mut slow = self.stores.values().filter(|store| store.is_slow() && store.is_connected(now));
+        slow.next().filter(|_| self.config.schedulers.evict_slow_store && slow.next().is_none()).map(|store| store.id)
     }
 
     fn run_batch(
@@ -485,22 +517,11 @@ impl Scheduler {
         let running = &self.config.schedulers;
         let balance = running.switches().into_iter().filter(|(_, is_enabled)| *is_enabled);
         let range = self.range_run.as_ref().map(|_| BALANCE_RANGE);
-        let balance = balance.map(|(name, _)| name).chain(range).map(str::to_owned);
-        balance.chain(running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"))).collect()
-    }
-
-    /// Pauses a scheduler or a checker for `period`, which starts now.
-    pub fn pause(&mut self, name: &str, period: Range<Instant>) {
-        self.paused.insert(name.to_owned(), period);
-    }
-
-    /// Returns the period for which a scheduler or a checker is paused, if it is.
-    pub fn pause_period(&self, name: &str, now: Instant) -> Option<&Range<Instant>> {
-        self.paused.get(name).filter(|period| period.end > now)
-    }
-
-    /// Returns whether a scheduler or a checker is paused.
-    pub fn is_paused(&self, name: &str, now: Instant) -> bool {
-        self.pause_period(name, now).is_some()
+        let slow = running.evict_slow_store.then_some(EVICT_SLOW_STORE);
+        let grant = running.grant_leader.first().map(|_| GRANT_LEADER);
+        let single = balance.map(|(name, _)| name).chain(range).chain(slow).chain(grant).map(str::to_owned);
+        let evictions = running.evict_leader.iter().map(|store| format!("{EVICT_LEADER}-{store}"));
+        let scatters = self.config.scatter_ranges.keys().map(|name| format!("{SCATTER_RANGE}-{name}"));
+        single.chain(evictions).chain(scatters).collect()
     }
 }

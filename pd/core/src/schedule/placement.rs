@@ -1,6 +1,7 @@
 //! Peer placement: among the stores that a rule accepts, prefers the best isolation, then ample free space, then the
 //! lowest region score.
 
+use super::config::LeaderPolicy;
 use super::controller::Controller;
 use super::operator::Kind;
 use super::slot::Slot;
@@ -8,10 +9,6 @@ use super::store_limit::{LimitType, cost};
 use super::view::{Cluster, StoreView, peer_on};
 use crate::region_tree::Region;
 use proto::metapb::{Peer, PeerRole};
-
-/// A store has ample space with this multiple of the free space at `low-space-ratio`. The margin keeps a store that has
-/// shed peers from getting them back.
-const AMPLE_SPACE: f64 = 1.5;
 
 /// The input of planners: the cluster and the running operators.
 #[derive(Clone, Copy)]
@@ -37,10 +34,17 @@ impl<'a> PlanContext<'a> {
         self.controller.is_colocating(region.meta.id, self.cluster.now)
     }
 
-    /// Returns a store's leader count after the running operators, divided by its weight. The floor on the weight
-    /// prevents a division by zero.
+    /// Returns the count or the size of a store's leaders after the running operators, divided by its weight. The floor
+    /// on the weight prevents a division by zero.
     pub fn leader_score(&self, store: u64) -> f64 {
-        self.leaders(store) as f64 / self.cluster.config.weight(store).leader.max(0.01)
+        let held = match self.cluster.config.leader_schedule_policy {
+            LeaderPolicy::Count => self.leaders(store) as f64,
+            LeaderPolicy::Size => {
+                let current = self.cluster.region_tree.store_totals(store).map_or(0, |totals| totals.leader_size_mib);
+                current as f64 + self.controller.influence.leader_mib(store) as f64
+            }
+        };
+        held / self.cluster.config.weight(store).leader.max(0.01)
     }
 
     /// Returns a store's leader count, including the influence of running operators.
@@ -91,10 +95,10 @@ impl<'a> PlanContext<'a> {
         store.is_up() && store.is_connected(self.cluster.now) && !store.is_low_on_space(self.cluster.config)
     }
 
-    /// Returns whether a store stays well below `low-space-ratio` with the peers that are on their way to it.
+    /// Returns whether a store stays below `high-space-ratio` with the peers that are on their way to it.
     pub fn has_ample_space(&self, store: &StoreView) -> bool {
         let arriving = self.controller.influence.load_mib(store.id).max(0) as f64 * f64::from(1 << 20);
-        let wanted = store.capacity as f64 * (1.0 - self.cluster.config.low_space_ratio) * AMPLE_SPACE;
+        let wanted = store.capacity as f64 * self.cluster.config.ample_space();
         store.capacity == 0 || store.available as f64 - arriving >= wanted
     }
 

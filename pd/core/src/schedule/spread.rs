@@ -27,6 +27,11 @@ impl Tolerance {
     pub(super) const WHILE_BALANCING: Tolerance =
         Tolerance { busiest_core_above: 1.24, start_above: 1.07, target_max: 0.97 };
     pub(super) const AT_REST: Tolerance = Tolerance { busiest_core_above: 1.28, start_above: 1.1, target_max: 0.9 };
+
+    /// Widens the margins of sources and of targets by two factors. A move must always gain something.
+    pub(super) fn widened(self, source: f64, target: f64) -> Tolerance {
+        Tolerance { start_above: self.start_above * source, target_max: (self.target_max / target).min(0.99), ..self }
+    }
 }
 
 /// A store or a core, with its load after the moves planned so far.

@@ -97,6 +97,7 @@ impl Scheduling {
         let config = self.decode(persisted);
         let (effective, expiry) = config.effective_at(clock.now());
         self.scheduler.borrow_mut().set_config(effective);
+        self.scheduler.borrow_mut().load_pauses(executor::now(), clock.now());
         self.override_expiry.set(expiry);
         self.settings.replace(config);
         self.persisted.replace(persisted.cloned());

@@ -55,7 +55,7 @@ base::metrics! {
             = Samples::labelled([([format!("cluster{}", leader_state.identity.cluster_id.0)], 0)]);
         Gauge config_status["type"] "The main scheduling settings." = config_status(leader_state);
         Gauge regions_status["type"] "The length of each list of `/regions/check`." = regions_status(leader_state);
-        Gauge scheduler_status["kind", "type"] "1 for each scheduler, or 0 while it is paused." = scheduler_status(leader_state);
+        Gauge scheduler_status["kind", "type"] "1 for each scheduler, or 0 while it is paused or halted." = scheduler_status(leader_state);
         Gauge scheduler_store_status["address", "store", "type"]
             "A store's peers and leaders with their sizes in MiB, its space in bytes, and its flow per second."
             = Samples(live_stores(leader_state).flat_map(|store| store_values(leader_state, &store).0).collect());
@@ -135,7 +135,7 @@ fn regions_status(leader_state: &LeaderState) -> Samples {
 fn scheduler_status(leader_state: &LeaderState) -> Samples {
     let (scheduler, now) = (leader_state.scheduler(), executor::now());
     let names = scheduler.schedulers();
-    Samples::labelled(names.iter().map(|name| ([name.as_str(), "allow"], u64::from(!scheduler.is_paused(name, now)))))
+    Samples::labelled(names.iter().map(|name| ([name.as_str(), "allow"], u64::from(!scheduler.is_stopped(name, now)))))
 }
 
 fn config_status(leader_state: &LeaderState) -> Samples {

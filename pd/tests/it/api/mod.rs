@@ -22,6 +22,7 @@ mod regions;
 mod resource_groups;
 mod rest;
 mod rules;
+mod runbooks;
 mod safe_points;
 mod service;
 mod stores;

@@ -112,6 +112,12 @@ features! {
     RangeJobs 25,
     /// All replicas of a table are scanned after each operation, so that they keep its rows in their range caches.
     HotScans 10,
+    /// Raft logs are outside the data directory. Starts move them, and are interrupted or lack the mount.
+    LogDisk 35,
+    /// An administrator briefly halts, pauses or retunes scheduling, grants leaders and scatters ranges.
+    Runbooks 25,
+    /// An administrator changes the caches, rate limits, split sizes and lock modes of running nodes.
+    SettingChanges 30,
 }
 
 impl Feature {

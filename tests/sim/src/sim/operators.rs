@@ -128,6 +128,11 @@ async fn connect() -> std::io::Result<TcpStream> {
 
 /// Returns whether the response has status 200.
 pub(super) async fn http_request(target: &str, body: &str) -> std::io::Result<bool> {
+    Ok(http_status(target, body).await? == *b"200")
+}
+
+/// Returns the digits of the response's status.
+pub(super) async fn http_status(target: &str, body: &str) -> std::io::Result<[u8; 3]> {
     let mut stream = connect().await?;
     let length = body.len();
     let request =
@@ -135,5 +140,6 @@ pub(super) async fn http_request(target: &str, body: &str) -> std::io::Result<bo
     stream.write_all(request.as_bytes()).await?;
     let mut response = [0; 12];
     stream.read_exact(&mut response).await?;
-    Ok(response.ends_with(b" 200"))
+    let [.., first, second, third] = response;
+    Ok([first, second, third])
 }

@@ -38,12 +38,15 @@ struct Stage {
 }
 
 /// Leader transfers come first, because they copy no data.
-const STAGES: [Stage; 4] = [
+static STAGES: [Stage; 4] = [
     Stage { is_sampled: true, moves_peers: false },
     Stage { is_sampled: false, moves_peers: false },
     Stage { is_sampled: true, moves_peers: true },
     Stage { is_sampled: false, moves_peers: true },
 ];
+
+/// The number of stages that move no peers.
+const TRANSFER_STAGES: usize = 2;
 
 #[derive(Debug, Default)]
 struct Round {
@@ -60,34 +63,42 @@ struct Round {
     is_waiting: bool,
 }
 
-/// The progress of the running job.
+/// The progress of the running job, or of a turn of a scatter-range scheduler.
 #[derive(Debug)]
 pub(in crate::schedule) struct Run {
-    pub(in crate::schedule) job: u64,
     pub(in crate::schedule) result: Option<JobResult>,
     rule: ScatterRule,
     ranges: KeyRanges,
     round: Round,
     /// Derived from the round's counts.
     shares: Shares,
-    /// An index into `STAGES`.
-    stage: usize,
+    /// The current stage, and those after it.
+    stages: &'static [Stage],
     /// When the stage began, or last had a move.
     progressed: Instant,
     visits_left: u32,
 }
 
 impl Run {
-    pub(in crate::schedule) fn new(job: u64, spec: &JobSpec, now: Instant) -> Run {
-        let is_useful = |stage: &Stage| stage.moves_peers || spec.rule == ScatterRule::Leaders;
+    pub(in crate::schedule) fn of_job(spec: &JobSpec, now: Instant) -> Run {
+        let stages = if spec.rule == ScatterRule::Leaders { &STAGES[..] } else { &STAGES[TRANSFER_STAGES..] };
+        Run::new(spec.rule, spec.ranges.clone(), stages, now)
+    }
+
+    /// Unlike a job, a turn of a scatter-range scheduler moves no peer for the sake of a leader.
+    pub(super) fn of_turn(rule: ScatterRule, ranges: KeyRanges, now: Instant) -> Run {
+        let (transfers, moves) = STAGES.split_at(TRANSFER_STAGES);
+        Run::new(rule, ranges, if rule == ScatterRule::Leaders { transfers } else { moves }, now)
+    }
+
+    fn new(rule: ScatterRule, ranges: KeyRanges, stages: &'static [Stage], now: Instant) -> Run {
         Run {
-            job,
             result: None,
-            rule: spec.rule,
-            ranges: spec.ranges.clone(),
+            rule,
+            ranges,
             round: Round::default(),
             shares: Shares::default(),
-            stage: STAGES.iter().position(is_useful).unwrap_or(0),
+            stages,
             progressed: now,
             visits_left: 0,
         }
@@ -162,7 +173,7 @@ impl Run {
         holders: &[u64],
         prng: &mut Prng,
     ) -> Result<Option<ScheduleCommand>, AdmitError> {
-        let stage = STAGES[self.stage];
+        let stage = self.stages[0];
         let unvisited = |source: &Share| self.round.unvisited.get(&source.store).map_or(1, |count| 1.max(*count));
         let is_drawn = |source: &Share| !stage.is_sampled || prng.below(unvisited(source)) < source.surplus();
         let eligible = holders.iter().filter_map(|store| self.shares.of(*store).copied());
@@ -214,10 +225,10 @@ impl Run {
         if round.has_moved {
             return;
         }
-        if self.stage + 1 == STAGES.len() {
+        if self.stages.len() == 1 {
             self.result = (!round.is_waiting).then_some(JobResult::Constrained);
         } else if !round.is_waiting || now.since(self.progressed) >= STAGE_TIMEOUT {
-            (self.stage, self.progressed) = (self.stage + 1, now);
+            (self.stages, self.progressed) = (&self.stages[1..], now);
         }
     }
 }

@@ -92,6 +92,27 @@ fn each_scheduler_is_needed_and_obeys_its_settings() {
 }
 
 #[test]
+fn each_threshold_and_a_halt_can_keep_hot_regions_in_place() {
+    let moves = |change: &dyn Fn(&mut ScheduleConfig)| {
+        let mut config = config();
+        config.schedulers.balance_leader = false;
+        change(&mut config);
+        let mut world = World::new(0, READS, config);
+        world.run_for(MINUTE);
+        [world.created("hot"), world.created("core")].map(|count| count > 0)
+    };
+    let with = |items: &[(&str, f64)]| {
+        moves(&|config| items.iter().for_each(|(name, n)| config.hot_thresholds.set(name, &json!(n)).expect(name)))[0]
+    };
+    assert!(with(&[]) && with(&[("min-hot-byte-rate", 1e12)]));
+    assert!(with(&[("min-hot-byte-rate", 0.0), ("min-hot-query-rate", 1e9)]));
+    assert!(!with(&[("min-hot-byte-rate", 1e12), ("min-hot-query-rate", 1e9)]));
+    assert!(!with(&[("src-tolerance-ratio", 4.0)]) && !with(&[("dst-tolerance-ratio", 1e4)]));
+    assert!(!moves(&|config| config.schedulers.grant_leader = [1, 2, 3].into())[0]);
+    assert_eq!(moves(&|config| config.halt_scheduling = true), [false; 2]);
+}
+
+#[test]
 fn hot_leaders_avoid_a_store_that_evicts_its_leaders() {
     let mut config = config();
     config.schedulers.evict_leader.insert(3);

@@ -5,6 +5,7 @@
 mod checks;
 mod range_jobs;
 mod rules;
+mod settings;
 mod world;
 
 use checks::*;

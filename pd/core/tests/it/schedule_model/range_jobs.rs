@@ -171,7 +171,7 @@ fn limits_pauses_and_labels_hold_a_job_back() {
         start(&mut world, ScatterRule::Peers);
         world.run_for(5 * MINUTE)?;
         world.configure(|config| (config.region_schedule_limit, config.default_store_limit.add_peer) = (100, 0.2));
-        world.scheduler.pause(BALANCE_RANGE, world.now..world.now + 5 * MINUTE);
+        world.pause(BALANCE_RANGE, 5 * MINUTE);
         world.run_for(5 * MINUTE - SECOND)?;
         moves_are_at_most(&world, 0)?;
         // Each of the three empty stores may now add one small peer a minute.

@@ -42,6 +42,7 @@ pub(crate) struct Store {
     pub(crate) alive: bool,
     pub(crate) state: StoreState,
     pub(crate) zone: u64,
+    pub(crate) slow_score: u64,
     died: Instant,
     last_heartbeat: Instant,
 }
@@ -141,7 +142,8 @@ impl World {
     }
 
     pub(crate) fn join(&mut self, id: u64, zone: u64) {
-        let store = Store { alive: true, state: StoreState::Up, zone, died: self.now, last_heartbeat: self.now };
+        let store =
+            Store { alive: true, state: StoreState::Up, zone, slow_score: 1, died: self.now, last_heartbeat: self.now };
         self.stores.insert(id, store);
     }
 
@@ -161,11 +163,18 @@ impl World {
         self.scheduler.set_config(config);
     }
 
+    pub(crate) fn pause(&mut self, name: &str, time: Duration) {
+        let period = base::UnixTime(self.now.0)..base::UnixTime((self.now + time).0);
+        self.configure(|config| config.pauses.extend([(name.to_owned(), period)]));
+        self.scheduler.load_pauses(self.now, base::UnixTime(self.now.0));
+    }
+
     /// Replaces PD's leader by one that knows only the settings, the rules and the regions' metadata.
     pub(crate) fn change_pd_leader(&mut self) {
         let rules = pd_core::schedule::rules::PlacementRules::new(self.scheduler.rules().set().clone());
         self.scheduler = Scheduler::new(self.scheduler.config().clone(), self.now);
         self.scheduler.set_rules(rules);
+        self.scheduler.load_pauses(self.now, base::UnixTime(self.now.0));
         for region in std::mem::take(&mut self.region_tree).iter() {
             self.region_tree.report(&region.meta).expect("the regions do not overlap");
         }
@@ -268,6 +277,7 @@ impl World {
                 labels,
                 capacity,
                 available,
+                slow_score: store.slow_score,
                 ..StoreView::default()
             };
             views.insert(*id, view);

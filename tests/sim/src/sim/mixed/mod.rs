@@ -16,6 +16,8 @@ mod progress;
 mod range_jobs;
 pub(super) mod rebuilds;
 mod rounds;
+mod runbooks;
+pub(super) mod setting_changes;
 mod settings;
 mod setup;
 mod silent_round;

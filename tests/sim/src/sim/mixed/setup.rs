@@ -28,7 +28,10 @@ impl Cluster {
         reset_storage(self.seed, StorageFaults { delay_max, error_rate });
         self.start_pd();
         self.hold_upgrade(self.first_level());
-        (0..self.nodes.len()).for_each(|index| self.start_node(index));
+        for index in 0..self.nodes.len() {
+            self.interrupt_set_up(index);
+            self.start_node(index);
+        }
         self.run_until_ok(RECOVERY_LIMIT, |_| Ok(()));
         // The default of 15 peers a minute would allow hardly any move in a run.
         self.call_pd("POST", "/pd/api/v1/stores/limit".into(), r#"{"rate":600}"#.into());
@@ -110,6 +113,13 @@ impl Cluster {
         }
         if plan.has(Feature::RangeJobs) {
             tasks.push(super::range_jobs::run(self.seed, history(), stop(), plan).boxed_local());
+        }
+        if plan.has(Feature::Runbooks) {
+            tasks.push(super::runbooks::run(self.seed, history(), stop(), plan).boxed_local());
+        }
+        if plan.has(Feature::SettingChanges) {
+            let nodes = self.nodes.iter().map(|node| node.config.status_listen.to_string()).collect();
+            tasks.push(super::setting_changes::run(self.seed, nodes, history(), stop()).boxed_local());
         }
         let count = tasks.len() as u64 + u64::from(plan.has(Feature::Gc));
         tasks.into_iter().for_each(|task| self.sim.spawn_on(self.client, task));

@@ -88,6 +88,7 @@ const EXPECTED: &[(&str, Expected, &str)] = &[
     ("grpc.health.v1.Health", Users(ANYONE), "Check Watch"),
     ("diagnosticspb.Diagnostics", Users(MONITORS), "server_info"),
     ("diagnosticspb.Diagnostics", Users(TIDB), "search_log"),
+    ("resource_usage_agent.ResourceMeteringPubSub", Users(MONITORS), "Subscribe"),
     (
         "pdpb.PD",
         Users(KNOWN),
@@ -317,10 +318,13 @@ fn every_method_admits_exactly_the_roles_and_keys_of_its_rule() {
 fn every_route_admits_exactly_the_roles_of_its_rule() {
     let status_routes = [
         (ANYONE, "GET", "/ready"),
-        (MONITORS, "GET", "/ /metrics /status /region"),
-        (OPERATORS, "GET", "/config /engine_type"),
-        (TIDB, "POST", "/config"),
+        (MONITORS, "GET", "/ /metrics /status /region /usage"),
+        (OPERATORS, "GET", "/config /config/overrides /engine_type"),
+        (TIDB, "POST", "/config /config/check"),
+        (TIDB, "PUT", "/config/reload /log-level"),
         ("admin", "GET", "/consistency /survey"),
+        ("admin", "GET", "/debug/pprof/profile?seconds=0 /debug/pprof/heap"),
+        ("admin", "POST", "/compact"),
     ];
     // `v1` stands for `/pd/api/v1`.
     let pd_routes = [
@@ -331,7 +335,7 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
             "/version v1/members v1/leader v1/health v1/version v1/status v1/min-resolved-ts v2/members \
             v2/keyspaces/own",
         ),
-        (MONITORS, "GET", "/ /metrics /console/main.js /console/data/state"),
+        (MONITORS, "GET", "/ /metrics /console/main.js /console/data/state /console/data/usage"),
         (
             OPERATORS,
             "GET",
@@ -343,6 +347,8 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
         ("cdc tidb admin", "PATCH", "v1/config/region-label/rules"),
         (TIDB, "PATCH", "v2/keyspaces/own/config"),
         (OPERATORS, "GET", "v2/affinity-groups v2/affinity-groups/a"),
+        (OPERATORS, "GET", "v1/stores/progress v1/config/default /resource-manager/api/v1/config/groups"),
+        ("admin", "POST", "/resource-manager/api/v1/config/group /resource-manager/api/v1/config/controller"),
         (TIDB, "POST", "v2/affinity-groups"),
         (TIDB, "DELETE", "v2/affinity-groups/a v1/scheduler-config/balance-range-scheduler/job"),
         (
@@ -361,6 +367,7 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
         ("admin", "PUT", "v2/keyspaces/own/state v2/maintenance/tikv/1"),
         ("admin", "DELETE", "v2/maintenance/tikv/1"),
         ("admin", "GET", "/basalt/authorization"),
+        ("admin", "GET", "/debug/pprof/profile?seconds=0 v1/debug/pprof/profile?seconds=0"),
     ];
     run(async move || {
         let site = start();
