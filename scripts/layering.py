@@ -21,7 +21,7 @@ ALLOWED: dict[str, set[str]] = {
     "allocator": {"executor"},
     "encryption": {"base", "executor"},
     "net": {"base", "proto", "auth", "executor"},
-    "diagnostics": {"base", "proto", "executor"},
+    "diagnostics": {"base", "proto", "executor", "net"},
     "raftstore": {"base", "proto", "raft-proto"},
     "mvcc": {"base", "proto"},
     "cdc": {"base", "proto", "mvcc"},
@@ -111,10 +111,10 @@ MODULE_ORDER = {
     "import admin migration consistency maintenance unsafe_recovery status driver",
     "pd": "byte_size clock metrics signal slices storage config error health leader grpc console http member server",
     "service": "config shared types state request raw txn split raft deadlock dispatch backup_file backup import cdc "
-    "log_backup",
-    "server": "config error ident state_file node inventory encryption reserve_files coordinator disk_monitor pd gc "
-    "compare unsafe_recovery log_backup drain upgrade log_repair survey status control lock_search lock_resolver "
-    "dispatch shutdown readiness startup core_main",
+    "log_backup metering",
+    "server": "config error log_place ident state_file node inventory encryption reserve_files log_dir coordinator "
+    "disk_monitor pd gc compare unsafe_recovery log_backup drain upgrade log_repair survey settings status control "
+    "lock_search lock_resolver dispatch shutdown readiness startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }
@@ -130,8 +130,8 @@ FORBIDDEN = re.compile(
     r"std::time::(Instant|SystemTime)|\bInstant::now\(\)|SystemTime::now\(\)|std::thread\b|std::net::(Tcp|Udp)|"
     r"thread_rng\(\)|rand::rng\(\)|\b(glommio|tokio)::"
 )
-# The S3 client needs a tokio runtime. docs/decisions/runtime.md explains the exception.
-OWN_RUNTIME = ("backup/external-storage/src/threads.rs", "backup/external-storage/src/s3/")
+# The clients of object storage need a tokio runtime. docs/decisions/runtime.md explains the exception.
+OWN_RUNTIME = tuple(f"backup/external-storage/src/{part}" for part in ("threads.rs", "cloud/", "gcs/", "s3/"))
 IMPURE = re.compile(r"\.await\b|\basync (fn|move|\{)|\b(shard|executor|net|pd)::")
 LOCK = re.compile(r"\b(Reentrant|Fair)?(Mutex|RwLock|Condvar)(<|::| as )")
 OUTSIDE_NODES = {"backup", "pd", "pd-core"}

@@ -124,6 +124,10 @@ async fn start(args: &DevArgs, size: &Size, config: &Config, children: &mut Vec<
                 .arg("--log-file")
                 .arg(config.log_filename.with_file_name(format!("node-{number}-{}", name.display())));
         }
+        if !config.raft_log_dir.as_os_str().is_empty() {
+            // Two nodes cannot share a log directory.
+            command.env("BASALT_RAFT_ENGINE__DIR", config.raft_log_dir.join(node_name(number)));
+        }
         if count > 1 && config.memory_limit.is_none() {
             // The nodes share one machine's memory.
             let mib = (Machine::detect().default_budget_bytes() / count as u64) >> 20;

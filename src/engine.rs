@@ -32,6 +32,10 @@ impl EngineSource for RocksSource {
     fn disk_budget(&self) -> Arc<DiskBudget> {
         self.options.disk_budget.clone()
     }
+    fn is_same_device(&self, data_dir: &Path, log_dir: &Path) -> bool {
+        let device = |dir: &Path| dir.metadata().ok().map(|metadata| std::os::unix::fs::MetadataExt::dev(&metadata));
+        device(data_dir) == device(log_dir)
+    }
     fn encryption_usage(&self, data_dir: &Path) -> std::io::Result<Usage> {
         self.scanner
             .lock()
@@ -43,6 +47,9 @@ impl EngineSource for RocksSource {
     }
     fn has_sst(&self, dir: &Path, file: &engine::SstFile) -> bool {
         encryption::is_whole_file(&dir.join(format!("{:06}.sst", file.number)), file.bytes).unwrap_or(false)
+    }
+    fn resize_cache(&self, bytes: u64) {
+        self.cache.resize(bytes as usize);
     }
     fn tick(&self, unix_seconds: u64) {
         self.unix_seconds.store(unix_seconds, Ordering::Relaxed);

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use basalt::config::ServeArgs;
-use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Role, Sizing};
+use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Notes, Origin, Role, Sizing, check_overrides};
 use basalt::engine::RocksSource;
 use basalt::launch::{self, Launch};
 use basalt::logging::LogFilter;
-use server::{DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
+use server::{ConfigSource as _, DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
 pub(crate) fn run(args: ServeArgs) -> Result<()> {
     if args.die_with_parent {
@@ -21,23 +21,38 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     if args.print_sample_config {
         return launch::print(&Config::sample()?);
     }
+    let args = Arc::new(args);
     let (config, notes) = Config::for_node(&args)?;
     let launch = Launch { role: Role::Node, args: &args.common, config: &config, notes: &notes };
     if args.common.config_check {
         Sizing::new(&config, &Machine::detect(), args.cores, NodeIdent::stored_shards(&config.data_dir))?;
         config.listen_addresses()?;
+        check_overrides(&config.data_dir)?;
         return launch.check();
     }
     if args.config_info.is_some() {
         return launch::print(&format!("{:#}", config.info()));
     }
     config.check_required()?;
-    launch.run(&config.data_dir, |log_filter| run_node(&args, &config, log_filter))
+    launch.run(&config.data_dir, |log_filter| run_node(&args, &config, &notes, log_filter))
 }
 
-fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<()> {
+/// Applies the overrides in the data directory, and logs them.
+fn open_live_config(origin: Origin) -> Result<Arc<LiveConfig>> {
+    let (live, warnings) = LiveConfig::open(origin)?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
+    if live.has_stored() {
+        tracing::info!(overrides = live.overrides(), "keeping the settings that were changed at run time");
+    }
+    live.activate();
+    Ok(Arc::new(live))
+}
+
+fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilter) -> Result<()> {
     let machine = Machine::detect();
-    let sizing = Sizing::new(config, &machine, args.cores, NodeIdent::stored_shards(&config.data_dir))?;
+    let mut sizing = Sizing::new(config, &machine, args.cores, NodeIdent::stored_shards(&config.data_dir))?;
     tracing::info!(?machine, budget = ?sizing.budget, "detected resource limits");
     for warning in &sizing.warnings {
         tracing::warn!("{warning}");
@@ -49,11 +64,16 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
     let cores = sizing.cores;
     let fault_label = executor::LogFault::injected().map(|fault| (FAULT_LABEL.to_owned(), fault.to_owned()));
     let (listen, status_listen) = config.listen_addresses()?;
-    let mut shard = sizing.shard.clone();
-    // Epoll's timers count whole milliseconds, which would hold writes for too long. A fixed limit replaces the spacing.
-    if io.kind == executor::IoKind::Epoll || config.log_writes_per_second != 0 {
-        shard.round_spacing.interval_max = Duration::ZERO;
+    // Epoll's timers count whole milliseconds, which would hold writes for too long.
+    if io.kind == executor::IoKind::Epoll {
+        sizing.shard.round_spacing.interval_max = Duration::ZERO;
     }
+    let reload = args.common.config.is_some().then(|| {
+        let args = args.clone();
+        Box::new(move || Config::for_node(&args)) as _
+    });
+    let live = open_live_config(Origin { config: config.clone(), notes: notes.clone(), sizing, machine, log, reload })?;
+    let (config, sizing) = live.effective();
     let node_config = NodeConfig {
         listen,
         advertise: config.advertise_addr.clone(),
@@ -63,25 +83,26 @@ fn run_node(args: &ServeArgs, config: &Config, log_filter: LogFilter) -> Result<
         pd: config.pd_endpoints.clone(),
         pd_options: config.pd(),
         data_dir: config.data_dir.clone(),
+        log_dir: config.log_dir()?,
         disk: config.disk(),
         cores,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: config.api(),
         labels: config.labels.clone().into_iter().chain(fault_label).collect(),
-        shard,
+        shard: sizing.shard.clone(),
         service: sizing.service,
         snapshots: config.snapshots(),
         log: sizing.log.clone(),
         server: net::ServerConfig { tls: config.server_tls()?, ..sizing.server.clone() },
         region_heartbeat: config.pd_heartbeat,
         store_heartbeat: config.pd_store_heartbeat,
-        source: Some(Arc::new(LiveConfig::new(config.clone(), sizing.clone(), log_filter))),
+        source: Some(live.clone()),
         memory_budget: sizing.budget.clone(),
         balance: Default::default(),
         seed: 0,
     };
     engine::rocks::limit_open_ssts(sizing.open_ssts);
-    let source = Arc::new(RocksSource::new(config, &sizing));
+    let source = Arc::new(RocksSource::new(config, sizing));
     let node = Node::new(node_config, source, print_ready);
     let main_node = node.clone();
     executor::run_cores(

@@ -17,7 +17,7 @@ pub(crate) const ANNOUNCED_VERSION: &str = "8.5.0";
 /// The default capacity of a core's mailbox, in messages.
 pub const DEFAULT_MAILBOX_CAPACITY: usize = 4096;
 
-/// The configuration of a node.
+/// The configuration of a node at its start. Read what can change from the current [`NodeSettings`].
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "the field names say it all")]
 pub struct NodeConfig {
@@ -36,7 +36,7 @@ pub struct NodeConfig {
     /// Whether the node only joins an existing cluster and never bootstraps one.
     pub join_only: bool,
     pub data_dir: PathBuf,
-    /// The initial limits, which [`ConfigSource::update`] can replace.
+    pub log_dir: LogDirConfig,
     pub disk: DiskConfig,
     pub cores: usize,
     /// The capacity of a core's mailbox. When it is full, Raft messages are dropped, requests are rejected, and other
@@ -56,7 +56,7 @@ pub struct NodeConfig {
     pub region_heartbeat: std::time::Duration,
     /// The interval of store heartbeats (`raftstore.pd-store-heartbeat-tick-interval`).
     pub store_heartbeat: std::time::Duration,
-    /// Serves `/config` on the status port. Without it, that path does not exist.
+    /// Serves `/config` on the status port, and gives the settings. Without it, that path does not exist.
     pub source: Option<Arc<dyn ConfigSource>>,
     /// The memory budget, for `/metrics`.
     pub memory_budget: MemoryBudget,
@@ -78,24 +78,84 @@ impl NodeConfig {
     }
 }
 
-/// The configuration as an administrator sees it, by key.
+/// The part of a node's configuration that holds the settings that can change at run time. A change replaces all of it.
+#[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "these are fields of `NodeConfig`")]
+pub struct NodeSettings {
+    pub disk: DiskConfig,
+    pub shard: ShardConfig,
+    pub service: ServiceConfig,
+    pub snapshots: SnapshotConfig,
+    pub region_heartbeat: Duration,
+    pub store_heartbeat: Duration,
+    pub memory_budget: MemoryBudget,
+    /// `gc.ratio-threshold`.
+    pub gc_ratio: f64,
+    /// The settings of the storage engines. Without them, the engines keep those that they were opened with.
+    pub engines: Option<EngineSettings>,
+}
+
+impl From<&NodeConfig> for NodeSettings {
+    fn from(config: &NodeConfig) -> NodeSettings {
+        NodeSettings {
+            disk: config.disk,
+            shard: config.shard.clone(),
+            service: config.service,
+            snapshots: config.snapshots,
+            region_heartbeat: config.region_heartbeat,
+            store_heartbeat: config.store_heartbeat,
+            memory_budget: config.memory_budget.clone(),
+            gc_ratio: shard::NodeResources::DEFAULT_GC_RATIO,
+            engines: None,
+        }
+    }
+}
+
+/// The settings of the storage engines that can change at run time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EngineSettings {
+    /// `storage.block-cache.capacity`.
+    pub block_cache_bytes: u64,
+    /// `rocksdb.max-background-jobs`.
+    pub background_jobs: i32,
+    /// `gc.enable-compaction-filter`.
+    pub has_compaction_filter: bool,
+}
+
+/// The file in the data directory that keeps the settings that were changed at run time.
+pub const OVERRIDES_FILE: &str = "overrides.json";
+
+/// An administrator's change of the configuration.
+#[derive(Clone, Debug)]
+pub enum ConfigChange {
+    /// Overrides keys.
+    Set {
+        /// The values of dotted keys. `null` ends the override of a key.
+        values: serde_json::Map<String, serde_json::Value>,
+        /// Whether the change outlasts a restart.
+        is_persistent: bool,
+    },
+    /// Reads the configuration file again.
+    Reload,
+}
+
+/// One state of the configuration as an administrator sees it, by key. It never changes.
 pub trait ConfigSource: std::fmt::Debug + Send + Sync {
+    /// Returns the settings that follow from it.
+    fn settings(&self) -> NodeSettings;
     /// Returns the effective configuration as JSON.
     fn document(&self) -> String;
-    /// Sets all of these dotted keys or none. Returns the disk limits from now on, or the reason for the refusal.
-    fn update(&self, changes: &serde_json::Map<String, serde_json::Value>) -> Result<DiskConfig, String>;
-    /// Returns the current `basalt.latency-target`.
-    fn latency_target(&self) -> std::time::Duration;
-    /// Returns the current `basalt.slow-request-threshold`.
-    fn slow_request_threshold(&self) -> std::time::Duration;
-    /// Returns a shard's share of the current `storage.flow-control.*-pending-compaction-bytes-limit`.
-    fn pending_limits(&self) -> shard::PendingLimits;
-    /// Returns the current `cdc.min-ts-interval`.
-    fn cdc_interval(&self) -> std::time::Duration;
-    /// Returns the current `log-backup.max-flush-interval`.
-    fn log_flush_interval(&self) -> std::time::Duration;
-    /// Returns the current `gc.ratio-threshold`.
-    fn gc_ratio(&self) -> f64;
+    /// Describes the overridden keys as JSON.
+    fn overrides(&self) -> String;
+    /// Returns whether any override outlasts a restart.
+    fn has_stored(&self) -> bool;
+    /// Returns the contents of [`OVERRIDES_FILE`].
+    fn stored(&self) -> Vec<u8>;
+    /// Returns the state after `change` with the warnings about it, or the reason for the refusal. Has no effect, and runs
+    /// on the blocking pool.
+    fn after(&self, change: &ConfigChange) -> Result<(Arc<dyn ConfigSource>, Vec<String>), String>;
+    /// Applies what belongs to the process and not to the node, such as the log level.
+    fn activate(&self) {}
 }
 
 /// The memory that a node may use, and how it is divided.
@@ -140,6 +200,22 @@ pub struct DiskConfig {
     /// rejected. The default is 5 GiB or a twentieth of the capacity, whichever is less, but up to a tenth of the
     /// capacity on a node with many cores. 0 disables the check.
     pub reserve_bytes: Option<u64>,
+}
+
+/// Where a node's Raft logs should be.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogDirConfig {
+    /// An absolute path (`raft-engine.dir`), or `None` for the data directory.
+    pub path: Option<PathBuf>,
+    /// Whether a start moves existing logs there (`basalt.move-raft-logs`).
+    pub may_move: bool,
+}
+
+impl LogDirConfig {
+    /// Returns the path, unless it is the data directory.
+    pub(crate) fn wanted(&self, data_dir: &Path) -> Option<&Path> {
+        self.path.as_deref().filter(|path| *path != data_dir)
+    }
 }
 
 /// Returns the directory of a shard.

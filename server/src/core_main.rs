@@ -57,7 +57,7 @@ async fn run_shards(
     coordinator: Option<Rc<Coordinator>>,
 ) -> Result<(), NodeError> {
     let CoreStart { mut commands, mailbox } = start;
-    let Some(ToCore::Open { shared, logs, ident }) = receive(&mut commands).await else { return Ok(()) };
+    let Some(ToCore::Open { shared, config, logs, ident }) = receive(&mut commands).await else { return Ok(()) };
     let host: Rc<CoreHost> = CoreHost::new(core, shared);
     let observer = node.clone();
     let observe = move |shard, event| match event {
@@ -70,7 +70,7 @@ async fn run_shards(
     let local_shards = (0..).map(ShardId).zip(logs).filter(|(shard, _)| core_of(*shard, node.mailboxes.len()) == core);
     let mut opened: Vec<Opened> = Vec::new();
     for (shard, log) in local_shards {
-        opened.push(open_shard(node, &ident, shard, log, environment.clone()).await?);
+        opened.push(open_shard(node, &ident, shard, (*config).clone(), log, environment.clone()).await?);
     }
     let claims = opened.iter().flat_map(|opened| opened.claims.iter().cloned()).collect();
     let mut tombstones = Tombstones::new();
@@ -198,12 +198,13 @@ async fn open_shard(
     node: &Arc<Node>,
     ident: &NodeIdent,
     shard: ShardId,
+    config: shard::ShardConfig,
     log_config: raftlog::LogConfig,
     environment: Environment,
 ) -> Result<Opened, NodeError> {
     let dir = shard_dir(&node.config.data_dir, shard);
-    for subdir in ["engine", "log", "snap"] {
-        let subdir = dir.join(subdir);
+    let (log_dir, snap_dir) = (ident.shard_log_dir(&node.config.data_dir, shard), dir.join("snap"));
+    for subdir in [dir.join("engine"), log_dir.clone(), snap_dir.clone()] {
         let what = format!("failed to create the directory {}", subdir.display());
         executor::fs::create_dir_all(&subdir).await.map_err(|source| NodeError::Io { what, source })?;
     }
@@ -223,8 +224,7 @@ async fn open_shard(
         0 => executor::with_rng(base::Prng::next_u64),
         configured => base::hash::fold(configured, u64::from(shard.0)),
     };
-    let (store, log_dir, snap_dir) = (ident.store_id.into(), dir.join("log"), dir.join("snap"));
-    let config = node.config.shard.clone();
+    let store = ident.store_id.into();
     let opened = shard::open(shard, store, engine, &log_dir, &snap_dir, config, log_config, environment, seed).await?;
     if shard.0 >= ident.shards && !(opened.claims.is_empty() && opened.lost.is_empty()) {
         return Err(NodeError::Uncounted { dir });

@@ -1,5 +1,6 @@
 //! Monitors free disk space for all cores and for PD, and decides when to create and release the reserve files.
 
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,12 +35,12 @@ fn low_space_bytes(config: &NodeConfig, reserve: u64) -> u64 {
     reserve.min(reserve / 4 + config.cores.max(1) as u64 * config.log.segment_bytes)
 }
 
-/// Returns the space of the data directory's file system, or `None` if the query fails.
-async fn query_space(config: &NodeConfig) -> Option<Space> {
-    let space = executor::fs::disk_space(&config.data_dir).await;
+/// Returns the space of the file system of `dir`, or `None` if the query fails.
+async fn query_space(dir: &Path) -> Option<Space> {
+    let space = executor::fs::disk_space(dir).await;
     let (capacity, available) =
         space.inspect_err(|error| tracing::warn!(%error, "failed to query free disk space")).ok()?;
-    Some(Space { capacity, available })
+    (capacity > 0).then_some(Space { capacity, available })
 }
 
 /// Publishes the space that the next flushes of this core's shards need.
@@ -56,64 +57,103 @@ pub(crate) async fn count_unflushed(node: Arc<Node>, host: Rc<CoreHost>) {
     }
 }
 
-/// Returns the store's capacity and free space, as reported to PD.
-async fn space(node: &Node, coordinator: &Coordinator) -> Space {
-    let used = coordinator.host().map_or(0, |host| host.node.resources.storage.file_bytes());
-    query_space(&node.config).await.map_or(Space::default(), |disk| limit(*node.disk_limits(), disk, used))
+/// One file system, across its polls.
+struct Disk<'a> {
+    dir: &'a Path,
+    usage: DiskUsage,
+    has_reserve: bool,
 }
 
-/// Polls the disk, and publishes changes of its usage level to all cores and to PD.
+impl<'a> Disk<'a> {
+    fn new(dir: &'a Path) -> Disk<'a> {
+        Disk { dir, usage: DiskUsage::Normal, has_reserve: false }
+    }
+
+    /// Sets the usage level. `unflushed` bytes count as used.
+    fn assess(&mut self, space: Space, reserve: u64, unflushed: u64) -> DiskReport {
+        let (Space { capacity, available }, before, dir) = (space, self.usage, self.dir.display());
+        let usage = DiskUsage::of(available.saturating_sub(unflushed), reserve, before);
+        if usage != before {
+            tracing::warn!(
+                ?usage, ?before, available, unflushed, capacity, reserve, %dir,
+                "the disk usage level changed"
+            );
+        }
+        self.usage = usage;
+        DiskReport { space, reserve, usage }
+    }
+
+    /// Releases or creates the reserve files, after a poll that has left the level `before`.
+    async fn keep_reserve(&mut self, config: &NodeConfig, report: DiskReport, before: DiskUsage, unflushed: u64) {
+        let DiskReport { space, reserve, usage } = report;
+        if usage == DiskUsage::Exhausted && before != usage {
+            reserve_files::release(self.dir).await;
+            self.has_reserve = false;
+        }
+        // Create the files only if they fit on top of the reserved space.
+        let needed =
+            reserve.saturating_add(unflushed).saturating_add(2 * reserve_files::reserve_bytes(config, reserve));
+        if reserve > 0 && !self.has_reserve && usage == DiskUsage::Normal && space.available > needed {
+            self.has_reserve = reserve_files::create_all(config, self.dir, reserve).await;
+        }
+    }
+}
+
+/// Returns the space to keep free on a disk that has only Raft logs: a twentieth, or four segments per core if that is
+/// more and within a quarter. `storage.reserve-space` is chosen for the data disk, so it is only an upper limit.
+fn log_reserve(config: &NodeConfig, limits: DiskConfig, capacity: u64) -> u64 {
+    let segments = 4 * config.cores.max(1) as u64 * config.log.segment_bytes;
+    let default_bytes = RESERVE_BYTES.min(capacity / 20).max(segments.min(capacity / 4));
+    default_bytes.min(limits.reserve_bytes.unwrap_or(u64::MAX))
+}
+
+/// Polls the disks, and publishes changes of the higher usage level to all cores and to PD.
 pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
-    let (disk, config) = (&host.node.resources.disk, &node.config);
-    let mut has_reserve = false;
+    let (gauge, config) = (&host.node.resources.disk, &node.config);
+    let (mut data, mut logs) = (Disk::new(&config.data_dir), node.log_disk.get().map(|dir| Disk::new(dir)));
     loop {
-        let space = space(&node, &coordinator).await;
-        let (reserve, before) = (reserve(config, *node.disk_limits(), space.capacity), disk.usage());
+        let data_space = query_space(data.dir).await;
+        let log_space = match &logs {
+            Some(logs) => query_space(logs.dir).await,
+            None => None,
+        };
+        let (limits, unflushed, used) =
+            (node.settings().disk, gauge.unflushed_bytes(), host.node.resources.storage.file_bytes());
+        let (data_before, log_before) = (data.usage, logs.as_ref().map_or(DiskUsage::Normal, |logs| logs.usage));
+        let data_report = data_space
+            .map(|space| limit(limits, space, used))
+            .map(|space| data.assess(space, reserve(config, limits, space.capacity), unflushed));
+        let log_report = logs
+            .as_mut()
+            .zip(log_space)
+            .map(|(logs, space)| logs.assess(space, log_reserve(config, limits, space.capacity), 0));
+        let usage = logs.iter().map(|logs| logs.usage).fold(data.usage, DiskUsage::max);
         // The heartbeat reads the report, and must not wait for the reserve files.
-        let report = |usage| (space.capacity > 0).then_some(DiskReport { space, reserve, usage });
-        if coordinator.disk.replace(report(before)).is_none() && space.capacity > 0 {
+        let is_first = coordinator.disk.replace(data_report.map(|report| DiskReport { usage, ..report })).is_none()
+            && data_report.is_some();
+        coordinator.log_disk.set(log_report);
+        if is_first || usage != gauge.usage() {
             coordinator.wake_store_heartbeat.notify();
         }
-        if reserve == 0 && space.capacity > 0 {
-            disk.set(DiskUsage::Normal);
-        } else if space.capacity > 0 {
-            let unflushed = disk.unflushed_bytes();
-            let usage = DiskUsage::of(space.available.saturating_sub(unflushed), reserve, before);
-            disk.set(usage);
-            if usage != before {
-                let (available, capacity) = (space.available, space.capacity);
-                tracing::warn!(
-                    ?usage,
-                    ?before,
-                    available,
-                    unflushed,
-                    capacity,
-                    reserve,
-                    "the disk usage level changed"
-                );
-                coordinator.wake_store_heartbeat.notify();
-            }
-            if usage == DiskUsage::Exhausted && before != usage {
-                reserve_files::release(config).await;
-                has_reserve = false;
-            }
-            // Create the files only if they fit on top of the reserved space.
-            let needed =
-                reserve.saturating_add(unflushed).saturating_add(2 * reserve_files::reserve_bytes(config, reserve));
-            if !has_reserve && usage == DiskUsage::Normal && space.available > needed {
-                has_reserve = reserve_files::create_all(config, reserve).await;
-            }
+        gauge.set(usage);
+        if let Some(report) = data_report {
+            data.keep_reserve(config, report, data_before, unflushed).await;
         }
-        coordinator.disk.set(report(disk.usage()));
-        let free = space.available.saturating_sub(disk.unflushed_bytes());
-        let spare = free.saturating_sub(low_space_bytes(config, reserve));
-        let is_scarce = reserve > 0 && spare < FAST_POLL_BYTES;
-        if space.capacity > 0 {
+        if let Some((logs, report)) = logs.as_mut().zip(log_report) {
+            logs.keep_reserve(config, report, log_before, 0).await;
+        }
+        let spare = |(report, unflushed): (Option<DiskReport>, u64)| {
+            let DiskReport { space, reserve, .. } = report.filter(|report| report.reserve > 0)?;
+            Some(space.available.saturating_sub(unflushed).saturating_sub(low_space_bytes(config, reserve)))
+        };
+        let least = [(data_report, gauge.unflushed_bytes()), (log_report, 0)].into_iter().filter_map(spare).min();
+        let scarce = least.filter(|spare| *spare < FAST_POLL_BYTES);
+        if data_report.is_some() {
             // An entry takes space in the log and in an SST, and the next poll may not see it yet.
-            disk.set_append_quota(is_scarce.then_some((spare / 4) as u32));
+            gauge.set_append_quota(scarce.map(|spare| (spare / 4) as u32));
         }
-        let is_fast = is_scarce && spare > 0;
+        let is_fast = scarce.is_some_and(|spare| spare > 0);
         node.polls_disk_fast.store(is_fast, Ordering::Relaxed);
         executor::sleep(if is_fast { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }

@@ -58,12 +58,14 @@ pub(crate) async fn resume_removal(node: &Node) -> Result<(), NodeError> {
 async fn finish_removal(node: &Node) -> Result<(), NodeError> {
     let data_dir = &node.config.data_dir;
     let Some(ident) = NodeIdent::load(data_dir).await?.filter(|ident| ident.removing) else { return Ok(()) };
-    let dir = shard_dir(data_dir, ShardId(ident.shards));
     node.source.on_removal(ShardId(ident.shards));
-    if let Err(source) = executor::fs::remove_dir_all(&dir).await
-        && source.kind() != std::io::ErrorKind::NotFound
-    {
-        return Err(NodeError::Io { what: format!("failed to delete {}", dir.display()), source });
+    for root in ident.log_dir().into_iter().chain([data_dir.as_path()]) {
+        let dir = shard_dir(root, ShardId(ident.shards));
+        if let Err(source) = executor::fs::remove_dir_all(&dir).await
+            && source.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(NodeError::Io { what: format!("failed to delete {}", dir.display()), source });
+        }
     }
     // The mark may stay on a full disk. The write that adds a shard clears it.
     let _ = node.ident_file.update(|ident| ident.removing = false).await;

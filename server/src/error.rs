@@ -16,6 +16,8 @@ pub enum NodeError {
     #[error(transparent)]
     Ident(#[from] IdentError),
     #[error(transparent)]
+    LogDir(#[from] LogDirError),
+    #[error(transparent)]
     Keys(#[from] encryption::KeyError),
     #[error("{what}: {source}")]
     Io { what: String, source: std::io::Error },
@@ -78,12 +80,65 @@ pub(crate) fn lock_error(data_dir: &Path, source: std::io::Error) -> NodeError {
     }
 }
 
+/// Returns the conversion for a failure to `verb` a path.
+pub(crate) fn io_error<'a>(verb: &'a str, path: &'a Path) -> impl FnOnce(std::io::Error) -> NodeError + 'a {
+    move |source| NodeError::Io { what: format!("failed to {verb} {}", path.display()), source }
+}
+
 pub(crate) fn pd_error(error: PdClientError) -> NodeError {
     match error {
         PdClientError::Refused { kind: proto::pdpb::ErrorType::StoreTombstone, .. } => NodeError::Removed,
         PdClientError::Refused { .. } => NodeError::Refused(error.to_string()),
         _ => NodeError::Pd(error.to_string()),
     }
+}
+
+/// The reason why a directory cannot hold a node's Raft logs. `recorded` is their place according to `node.json`.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the error messages say it all")]
+pub enum LogDirError {
+    #[error("{}; {RESTORE}", absent(dir, recorded))]
+    Absent { dir: PathBuf, recorded: PathBuf },
+    #[error(
+        "{} has the Raft logs of store {store} of cluster {cluster}, not those of this node, which were last in {}; mount this node's disk, or correct raft-engine.dir",
+        dir.display(),
+        recorded.display()
+    )]
+    Foreign { dir: PathBuf, store: u64, cluster: u64, recorded: PathBuf },
+    #[error(
+        "{} has a copy of this node's Raft logs from another move, and node.json expects the current ones in {}; correct raft-engine.dir, or {RESTORE}",
+        dir.display(),
+        recorded.display()
+    )]
+    Superseded { dir: PathBuf, recorded: PathBuf },
+    #[error("{} is an older copy of this node's Raft logs, which lacks votes and writes; {RESTORE}", dir.display())]
+    StaleLogs { dir: PathBuf },
+    #[error("the data directory is an older copy than its Raft logs in {}; {RESTORE}", dir.display())]
+    StaleData { dir: PathBuf },
+    #[error("failed to parse {}: {why}; {RESTORE}", path.display())]
+    Unreadable { path: PathBuf, why: String },
+    #[error("another process uses the log directory {}; give each node its own raft-engine.dir", dir.display())]
+    InUse { dir: PathBuf },
+    #[error(
+        "{} already has Raft logs of store {store} of cluster {cluster}; mount that store's data directory, or give this node its own raft-engine.dir; empty the directory only if no node needs those logs",
+        dir.display()
+    )]
+    Taken { dir: PathBuf, store: u64, cluster: u64 },
+    #[error("{} is not empty (it has {name}); choose an empty directory for the Raft logs", dir.display())]
+    NotEmpty { dir: PathBuf, name: String },
+    #[error("{} is inside a directory that the node manages; choose another for the Raft logs", dir.display())]
+    Reserved { dir: PathBuf },
+}
+
+fn absent(dir: &Path, recorded: &Path) -> String {
+    let (name, recorded_name) = (dir.display(), recorded.display());
+    if dir == recorded {
+        return format!("this node's Raft logs are missing from {name}, so its disk is probably not mounted");
+    }
+    format!(
+        "this node's Raft logs are missing from {name}, and were last in {recorded_name}; set raft-engine.dir to that, \
+         or move them with basalt.move-raft-logs = true"
+    )
 }
 
 /// The reason why a node's identity cannot be used.

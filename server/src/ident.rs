@@ -13,12 +13,15 @@ use serde::{Deserialize, Serialize};
 use shard::ApiMode;
 
 use crate::error::{IdentError, pd_error};
-use crate::{NodeConfig, NodeError};
+use crate::log_place::{LogPlace, Owner};
+use crate::{NodeConfig, NodeError, shard_dir};
 
 /// The format of a directory at level 1 or 2 that has data keys. Without them, its format is its level.
 const ENCRYPTED_FORMAT: u32 = 3;
 /// The format of all later levels, which release 0.3.0 refuses.
 const LEVEL_FORMAT: u32 = 4;
+/// The format of any level while the Raft logs are in a log directory, where release 0.3.0 would not look for them.
+const LOG_DIR_FORMAT: u32 = 5;
 
 /// The contents of `node.json`. See docs/reference/formats.md.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,10 +31,10 @@ pub struct NodeIdent {
     /// With format 3: whether the level is 1.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     awaits_gate: bool,
-    /// With format 4: the level.
+    /// With format 4 or 5: the level.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     level: Option<Level>,
-    /// With format 4: whether the directory has data keys.
+    /// With format 4 or 5: whether the directory has data keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     encrypted: bool,
     /// The cluster that the node belongs to.
@@ -48,6 +51,12 @@ pub struct NodeIdent {
     /// Whether the directory after that of the last shard belongs to a drained shard, and is being deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removing: bool,
+    /// With format 5: the log directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) logs: Option<LogPlace>,
+    /// The log directory of a move whose copy does not count, either not yet or no longer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) unused_logs: Option<LogPlace>,
     /// The number of starts. PD rejects a data directory that has recorded too few, because it is a stale copy.
     #[serde(default)]
     pub starts: u64,
@@ -69,24 +78,52 @@ pub(crate) struct ShardMark {
 
 /// Orders the changes of a running node's `node.json`. Only core 0 takes the lock.
 pub(crate) struct IdentFile {
-    data_dir: Arc<Mutex<PathBuf>>,
+    state: Arc<Mutex<FileState>>,
+}
+
+struct FileState {
+    data_dir: PathBuf,
+    /// The [`LogPlace::saves`] of a save that has not succeeded. It is used again, so that failures do not let the log
+    /// directory's record run ahead.
+    pending_saves: Option<u64>,
 }
 
 impl IdentFile {
     pub(crate) fn new(data_dir: PathBuf) -> IdentFile {
-        IdentFile { data_dir: Arc::new(Mutex::new(data_dir)) }
+        IdentFile { state: Arc::new(Mutex::new(FileState { data_dir, pending_saves: None })) }
     }
 
     /// Changes the file durably, and returns its contents. A cancelled call still ends before the next one begins.
     pub(crate) async fn update(&self, change: impl FnOnce(&mut NodeIdent) + 'static) -> Result<NodeIdent, NodeError> {
-        let data_dir = self.data_dir.clone();
+        self.write(Box::new(change), false).await
+    }
+
+    /// Like [`update`](Self::update), for new marks of open shards. Earlier copies of the log directory become stale.
+    pub(crate) async fn save(&self, change: impl FnOnce(&mut NodeIdent) + 'static) -> Result<NodeIdent, NodeError> {
+        self.write(Box::new(change), true).await
+    }
+
+    async fn write(&self, change: Box<dyn FnOnce(&mut NodeIdent)>, is_save: bool) -> Result<NodeIdent, NodeError> {
+        let state = self.state.clone();
         let update = async move {
-            let data_dir = data_dir.lock().await;
-            let missing = || NodeError::Missing { path: data_dir.join("node.json") };
-            let mut ident = NodeIdent::load(&data_dir).await?.ok_or_else(missing)?;
+            let mut state = state.lock().await;
+            let missing = || NodeError::Missing { path: state.data_dir.join("node.json") };
+            let mut ident = NodeIdent::load(&state.data_dir).await?.ok_or_else(missing)?;
             change(&mut ident);
             ident.marks.truncate(ident.shards as usize);
-            ident.store(&data_dir).await?;
+            let mut is_counted = false;
+            if let Some(place) = ident.logs.as_mut().filter(|_| is_save) {
+                let next = LogPlace { saves: *state.pending_saves.get_or_insert(place.saves + 1), ..place.clone() };
+                match Owner::new(ident.cluster_id, ident.store_id, ident.starts, &next).store(&next.path).await {
+                    Ok(()) => (*place, is_counted) = (next, true),
+                    // The marks reveal a stale copy too, only later in a start.
+                    Err(error) => tracing::warn!(%error, "failed to update the log directory's record"),
+                }
+            }
+            ident.store(&state.data_dir).await?;
+            if is_counted {
+                state.pending_saves = None;
+            }
             Ok(ident)
         };
         executor::spawn_local(Class::Foreground, update).await
@@ -117,6 +154,12 @@ impl NodeIdent {
         Ok(Some(NodeIdent::parse(&text)?))
     }
 
+    /// Like [`load`](Self::load), for a directory that a node must have used.
+    pub(crate) async fn load_existing(data_dir: &Path) -> Result<NodeIdent, NodeError> {
+        let what = format!("found no node.json in {}", data_dir.display());
+        NodeIdent::load(data_dir).await?.ok_or(NodeError::Io { what, source: std::io::ErrorKind::NotFound.into() })
+    }
+
     /// Parses the contents of `node.json`.
     ///
     /// # Errors
@@ -124,11 +167,14 @@ impl NodeIdent {
     pub fn parse(text: &[u8]) -> Result<NodeIdent, IdentError> {
         let ident: NodeIdent =
             serde_json::from_slice(text).map_err(|error| IdentError::Unreadable(error.to_string()))?;
-        if !(1..=LEVEL_FORMAT).contains(&ident.format) {
+        if !(1..=LOG_DIR_FORMAT).contains(&ident.format) {
             return Err(IdentError::Newer(format!("format {}", ident.format)));
         }
-        if ident.level.is_some() != (ident.format == LEVEL_FORMAT) {
+        if ident.level.is_some() != (ident.format >= LEVEL_FORMAT) {
             return Err(IdentError::Unreadable("its format does not match its level".into()));
+        }
+        if ident.logs.is_some() != (ident.format == LOG_DIR_FORMAT) {
+            return Err(IdentError::Unreadable("its format does not match the place of its logs".into()));
         }
         if ident.level() > Level::NEWEST {
             return Err(IdentError::Newer(format!("level {}", ident.level())));
@@ -167,10 +213,39 @@ impl NodeIdent {
 
     fn set_format(&mut self, level: Level, is_encrypted: bool) {
         (self.format, self.awaits_gate, self.level, self.encrypted) = match (level > Level::V0_3, is_encrypted) {
+            _ if self.logs.is_some() => (LOG_DIR_FORMAT, false, Some(level), is_encrypted),
             (true, _) => (LEVEL_FORMAT, false, Some(level), is_encrypted),
             (false, true) => (ENCRYPTED_FORMAT, level == Level::V0_2, None, false),
             (false, false) => (level.0, false, None, false),
         };
+    }
+
+    /// Returns the directory of the Raft logs, unless they are in the data directory.
+    pub fn log_dir(&self) -> Option<&Path> {
+        self.logs.as_ref().map(|place| place.path.as_path())
+    }
+
+    /// Returns the directory that has the `shard-N/log` directories.
+    pub(crate) fn log_root<'a>(&'a self, data_dir: &'a Path) -> &'a Path {
+        self.log_dir().unwrap_or(data_dir)
+    }
+
+    /// Returns the directory of a shard's Raft log.
+    pub fn shard_log_dir(&self, data_dir: &Path, shard: ShardId) -> PathBuf {
+        shard_dir(self.log_root(data_dir), shard).join("log")
+    }
+
+    /// Makes `place` or else the data directory the place of the logs. The earlier log directory becomes unused.
+    pub(crate) fn switch_logs(&mut self, place: Option<LogPlace>) {
+        self.unused_logs = std::mem::replace(&mut self.logs, place);
+        self.set_format(self.level(), self.is_encrypted());
+    }
+
+    /// Records that the same log directory now has another path.
+    pub(crate) fn rename_log_dir(&mut self, path: PathBuf) {
+        if let Some(place) = &mut self.logs {
+            place.path = path;
+        }
     }
 
     /// Returns the mark of a counted shard. If an earlier release has recorded none, the shard only has to exist.
@@ -310,6 +385,12 @@ mod tests {
                 ident.raise_level(level);
                 let stored = NodeIdent::parse(&serde_json::to_vec(&ident).expect("JSON")).expect("valid");
                 assert_eq!((stored.format, stored.level(), stored.is_encrypted()), (format, level, is_encrypted));
+                // Only while the logs are elsewhere must earlier releases refuse the directory.
+                for (place, format) in [(Some(LogPlace { path: "/fast".into(), id: 1, saves: 0 }), 5), (None, format)] {
+                    ident.switch_logs(place);
+                    let stored = NodeIdent::parse(&serde_json::to_vec(&ident).expect("JSON")).expect("valid");
+                    assert_eq!((stored.format, stored.level(), stored.is_encrypted()), (format, level, is_encrypted));
+                }
             }
         }
     }

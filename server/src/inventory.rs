@@ -43,7 +43,7 @@ impl Inventory {
         let data_dir = &node.config.data_dir;
         let ident = NodeIdent::load(data_dir).await?;
         let marks = match &ident {
-            None => check_unused(data_dir).await.map(|()| Vec::new())?,
+            None => check_unused(data_dir, &node.source).await.map(|()| Vec::new())?,
             Some(ident) if node.config.shard.is_injected(InjectedBug::LostShardTakenAsNew) => {
                 vec![ShardMark::default(); ident.shards as usize]
             }
@@ -51,8 +51,9 @@ impl Inventory {
         };
         // An interrupted start with more cores may have left shards, which are then drained like any others.
         let mut count = marks.len().max(node.mailboxes.len());
-        let is_removing = ident.is_some_and(|ident| ident.removing);
-        while !is_removing && has_shard(&shard_dir(data_dir, ShardId(count as u32))).await? {
+        let ident = ident.unwrap_or_default();
+        let exists = async |shard| has_shard(&shard_dir(data_dir, shard), &ident.shard_log_dir(data_dir, shard)).await;
+        while !ident.removing && exists(ShardId(count as u32)).await? {
             count += 1;
         }
         let logs = (0..count).map(|shard| Arc::new(AtomicU64::new(marks.get(shard).map_or(0, |mark| mark.log))));
@@ -78,7 +79,7 @@ impl Inventory {
         loop {
             let marks = self.marks();
             let add = move |ident: &mut NodeIdent| (ident.shards, ident.marks, ident.removing) = (count, marks, false);
-            match node.ident_file.update(add).await {
+            match node.ident_file.save(add).await {
                 Err(NodeError::Io { source, .. }) if source.kind() == ErrorKind::StorageFull => {
                     tracing::warn!("waiting for disk space to start; free some outside the data directory");
                     executor::sleep(FULL_DISK_PAUSE).await;
@@ -113,7 +114,7 @@ impl Inventory {
     /// Returns whether it has succeeded. The earlier marks stay true.
     async fn save(&self, node: &Node) -> bool {
         let marks = self.marks();
-        let saved = node.ident_file.update(move |ident| ident.marks = marks).await;
+        let saved = node.ident_file.save(move |ident| ident.marks = marks).await;
         saved.inspect_err(|error| tracing::warn!(%error, "failed to save the shards' marks; retrying later")).is_ok()
     }
 }
@@ -128,7 +129,7 @@ pub(crate) async fn check_shards(
     let mut marks = Vec::new();
     for shard in (0..ident.shards).map(ShardId) {
         let (dir, mark) = (shard_dir(data_dir, shard), ident.mark(shard));
-        for path in [dir.clone(), dir.join("log")] {
+        for path in [dir.clone(), ident.shard_log_dir(data_dir, shard)] {
             if mark.log > 0 && list(&path).await?.is_empty() {
                 return Err(NodeError::Missing { path });
             }
@@ -143,19 +144,24 @@ pub(crate) async fn check_shards(
 }
 
 /// Checks that a directory without `node.json` has no shard. It may have mount points for them.
-async fn check_unused(data_dir: &Path) -> Result<(), NodeError> {
+async fn check_unused(data_dir: &Path, source: &Arc<dyn EngineSource>) -> Result<(), NodeError> {
     for name in list(data_dir).await? {
-        if name.starts_with("shard-") && has_shard(&data_dir.join(name)).await? {
+        let (dir, Some(number)) = (data_dir.join(&name), name.strip_prefix("shard-")) else { continue };
+        // The log may be elsewhere, and so may the files of an engine.
+        let has_engine = async || match number.parse() {
+            Ok(number) => generation(data_dir, ShardId(number), source).await.map(|found| found > 0),
+            Err(_) => Ok(false),
+        };
+        if has_shard(&dir, &dir.join("log")).await? || has_engine().await? {
             return Err(NodeError::Missing { path: data_dir.join("node.json") });
         }
     }
     Ok(())
 }
 
-async fn has_shard(dir: &Path) -> Result<bool, NodeError> {
-    let has_files =
-        async |part: &str| list(&dir.join(part)).await.map(|names| names.iter().any(|name| name != "lost+found"));
-    Ok(has_files("log").await? || has_files("engine").await?)
+async fn has_shard(dir: &Path, log_dir: &Path) -> Result<bool, NodeError> {
+    let has_files = async |part: &Path| list(part).await.map(|names| names.iter().any(|name| name != "lost+found"));
+    Ok(has_files(log_dir).await? || has_files(&dir.join("engine")).await?)
 }
 
 /// Returns no names if `dir` is not a directory.

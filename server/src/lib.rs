@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `config`, `error`, `node` | the node's settings, its start-up errors, and the handle that all cores share |
 //! | `ident` | the store's identity in `node.json` |
+//! | `log_place`, `log_dir` | finds, checks and moves Raft logs that are outside the data directory |
 //! | `inventory` | checks that no shard is missing or outdated |
 //! | `upgrade` | raises the level of the data directory and of the version gate |
 //! | `encryption` | loads the data keys, and reports how much is still plain text |
@@ -18,6 +19,7 @@
 //! | `unsafe_recovery`, `log_repair`, `survey` | recovery from a lost quorum, a corrupt Raft log, or a lost PD |
 //! | `log_backup` | runs the log backup task: flushes, checkpoints, gaps |
 //! | `lock_resolver` | resolves locks for users who may only read them |
+//! | `settings` | changes the settings at run time |
 //! | `status` | the HTTP status port and `/metrics` |
 //! | `control`, `dispatch` | the messages to the coordinator, and those in a core's mailbox |
 //! | `shutdown`, `startup` | leader eviction and connection draining; the coordinator's main task |
@@ -39,11 +41,14 @@ mod inventory;
 mod lock_resolver;
 mod lock_search;
 mod log_backup;
+mod log_dir;
+mod log_place;
 mod log_repair;
 mod node;
 mod pd;
 mod readiness;
 mod reserve_files;
+mod settings;
 mod shutdown;
 mod startup;
 mod state_file;
@@ -54,16 +59,18 @@ mod upgrade;
 
 pub use compare::{CompareError, Comparer, PreferError, RebuildError, Rebuilt, differences_found};
 pub use config::{
-    BalanceConfig, ConfigSource, DEFAULT_MAILBOX_CAPACITY, DiskConfig, MemoryBudget, NodeConfig, shard_dir,
+    BalanceConfig, ConfigChange, ConfigSource, DEFAULT_MAILBOX_CAPACITY, DiskConfig, EngineSettings, LogDirConfig,
+    MemoryBudget, NodeConfig, NodeSettings, OVERRIDES_FILE, shard_dir,
 };
 pub use coordinator::balance::{BalancePolicy, FailedMigration, MigrationPlan, RegionLoad};
 pub use core_main::run_core;
 pub use encryption::{EncryptionReport, KeyReport, has_user_data, may_be_encrypted};
-pub use error::{IdentError, NodeError};
+pub use error::{IdentError, LogDirError, NodeError};
 pub use gc::lock_scan::{ScanFailure, scan_locks};
 pub use ident::NodeIdent;
+pub use log_dir::move_node_logs;
 pub use log_repair::check_node_logs;
 pub use node::{EngineSource, Node, NodeReady};
-pub use service::{BackupConfig, CdcConfig, LogBackupConfig, ServiceConfig};
+pub use service::{BackupConfig, CdcConfig, LogBackupConfig, MeteringConfig, ServiceConfig};
 pub use status::{StatusReport, metric_families};
 pub use survey::StoreSurvey;

@@ -12,6 +12,7 @@ use raftlog::LogConfig;
 use shard::{CorruptionReport, OpenError, RepairContext, inspect_corruption};
 
 use crate::error::lock_error;
+use crate::log_dir::Logs;
 use crate::{EngineSource, NodeError, NodeIdent, shard_dir};
 
 /// Checks every shard in `data_dir` for log corruption. Passing `accept` also accepts the data loss: single-replica
@@ -35,8 +36,7 @@ pub fn check_node_logs<'a>(
             engines.push((shard, opened.map_err(|why| OpenError::Engine { shard, why })?));
         }
         let check = async |shard: ShardId, engine: &Engine, accept: Option<&RepairContext>| {
-            let dir = shard_dir(data_dir, shard);
-            let (log_dir, snap_dir) = (dir.join("log"), dir.join("snap"));
+            let (log_dir, snap_dir) = (ident.shard_log_dir(data_dir, shard), shard_dir(data_dir, shard).join("snap"));
             let log = ident.log_config(shard, log);
             inspect_corruption(shard, ident.store_id.into(), engine, &log_dir, &snap_dir, log, accept).await
         };
@@ -66,12 +66,12 @@ pub(crate) async fn lock_stopped_node(
     data_dir: &Path,
     source: &Arc<dyn EngineSource>,
     log: &LogConfig,
-) -> Result<(NodeIdent, executor::fs::DirLock), NodeError> {
-    let what = format!("found no node.json in {}", data_dir.display());
-    let not_found = || NodeError::Io { what, source: std::io::ErrorKind::NotFound.into() };
-    let ident = NodeIdent::load(data_dir).await?.ok_or_else(not_found)?;
+) -> Result<(NodeIdent, (executor::fs::DirLock, Logs)), NodeError> {
+    NodeIdent::load_existing(data_dir).await?;
     let lock = executor::fs::lock_dir(data_dir).await.map_err(|error| lock_error(data_dir, error))?;
+    let ident = NodeIdent::load_existing(data_dir).await?;
+    let logs = Logs::find(Some(&ident)).await?;
     crate::encryption::load_keys(data_dir, &log.encryption).await?;
     crate::inventory::check_shards(data_dir, &ident, source).await?;
-    Ok((ident, lock))
+    Ok((ident, (lock, logs)))
 }

@@ -64,7 +64,8 @@ impl StoreSurvey {
             for shard in (0..ident.shards).map(ShardId) {
                 let failed = |why| OpenError::Engine { shard, why };
                 let (source, dir) = (source.clone(), shard_dir(data_dir, shard));
-                let (engine_dir, log_dir, snap_dir) = (dir.join("engine"), dir.join("log"), dir.join("snap"));
+                let (engine_dir, snap_dir) = (dir.join("engine"), dir.join("snap"));
+                let log_dir = ident.shard_log_dir(data_dir, shard);
                 let open = move || source.open(shard, &engine_dir);
                 let engine = executor::blocking(Class::Background, open).await.map_err(failed)?;
                 let (store, log) = (ident.store_id.into(), ident.log_config(shard, log));

@@ -1,8 +1,8 @@
 //! Tells whose data a directory holds, without changing it.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 
 use super::Role;
 
@@ -22,6 +22,14 @@ impl Role {
     pub fn has_data_in(self, data_dir: &Path) -> bool {
         data_dir.join(if self == Role::Node { "node.json" } else { "image" }).exists()
     }
+}
+
+/// Returns the absolute form of `log_dir`, or `None` if it is the data directory.
+pub fn log_dir_outside(data_dir: &Path, log_dir: &Path) -> Result<Option<PathBuf>> {
+    let absolute = |dir: &Path| std::path::absolute(dir).with_context(|| format!("invalid path {}", dir.display()));
+    let (data_dir, log_dir) = (absolute(data_dir)?, absolute(log_dir)?);
+    let is_alias = data_dir.canonicalize().is_ok_and(|data| log_dir.canonicalize().is_ok_and(|logs| logs == data));
+    Ok((log_dir != data_dir && !is_alias).then_some(log_dir))
 }
 
 /// Fails if `data_dir` belongs to TiKV or the stock PD. A start there would look like the loss of all data.

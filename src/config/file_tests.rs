@@ -172,7 +172,7 @@ fn flags_override_the_file() {
     let expected = "pd.endpoints = ['a:1', 'b:1']\nstorage.data-dir = 'dir'\nraftstore.capacity = '1GiB'\n\
                     log = { level = 'warn', file.filename = 'x.log' }\n[server]\naddr = '0.0.0.0:4'\n\
                     status-addr = '[::1]:5'\nadvertise-status-addr = 'c:6'\nlabels = { zone = 'z', host = 'h', disk = 'ssd' }";
-    assert_eq!(serve(text, flags).expect("valid"), serve(expected, "").expect("valid"));
+    assert_eq!(serve(text, flags).expect("valid").0, serve(expected, "").expect("valid").0);
     for (flags, expected) in [
         ("--labels zone", "name=value"),
         ("--labels a=1,a=2", "twice"),
@@ -189,9 +189,9 @@ fn flags_override_the_file() {
 fn a_setting_that_works_differently_has_its_own_warning() {
     for (text, flags, expected) in [
         (
-            "raft-engine.dir = '/fast'",
+            "raft-engine.spill-dir = '/fast'",
             "-s /data",
-            "line 1: raft-engine.dir has no effect; the Raft logs are in /data/shard-",
+            "line 1: raft-engine.spill-dir has no effect; only raft-engine.dir places",
         ),
         ("rocksdb.wal-dir = '/fast'", "", "rocksdb.wal-dir has no effect"),
         ("server.grpc-compression-type = 'deflate'", "", "nothing is compressed"),
@@ -204,7 +204,7 @@ fn a_setting_that_works_differently_has_its_own_warning() {
         assert!(matches!(&messages[..], [message] if message.contains(expected)), "{messages:?}");
     }
     let quiet = serve("raft-engine.dir = ''", "--labels $mode=a_b,k8s.io/zone=x-1.y").expect("valid");
-    assert_eq!(quiet.1, Notes::default());
+    assert_eq!(quiet.1.messages(), Vec::<String>::new());
 }
 
 #[test]

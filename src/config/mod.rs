@@ -16,10 +16,15 @@ mod flags;
 pub(crate) mod keys;
 pub(crate) mod load;
 mod machine;
+mod master_key;
 pub(crate) mod member;
 mod node;
 mod notes;
 mod online;
+#[cfg(test)]
+mod online_tests;
+mod overrides;
+mod resizing;
 pub(crate) mod role;
 mod security;
 mod sizing;
@@ -35,14 +40,15 @@ use shard::{ApiMode, SnapshotConfig};
 
 use crate::logging::LogFile;
 
-pub use data_dir::refuse_foreign_data;
+pub use data_dir::{log_dir_outside, refuse_foreign_data};
 pub use encryption::{MasterKeyType, Secret};
 pub use flags::{PdArgs, ServeArgs};
 pub use keys::Config;
 pub use machine::Machine;
 pub use member::MemberConfig;
 pub use notes::Notes;
-pub use online::LiveConfig;
+pub use online::{LiveConfig, Origin};
+pub use overrides::check_overrides;
 pub use role::Role;
 pub use sizing::Sizing;
 pub use stock_flags::ConfigArgs;

@@ -10,9 +10,9 @@ use super::load::Loader;
 use super::{Config, GrpcCompression, Notes, Role, missing};
 use crate::config::ServeArgs;
 
-/// TiKV's keys that put a write-ahead log on another disk.
-pub(super) const LOG_DIRECTORY_KEYS: [&str; 5] =
-    ["raft-engine.dir", "raft-engine.spill-dir", "raftdb.wal-dir", "raftstore.raftdb-path", "rocksdb.wal-dir"];
+/// TiKV's other keys that put a write-ahead log on another disk.
+pub(super) const LOG_DIRECTORY_KEYS: [&str; 4] =
+    ["raft-engine.spill-dir", "raftdb.wal-dir", "raftstore.raftdb-path", "rocksdb.wal-dir"];
 
 impl Config {
     /// Loads the configuration of a node.
@@ -34,6 +34,7 @@ impl Config {
         config.check_authorization()?;
         let warnings = config.warnings(&loader);
         loader.notes.warnings.extend(warnings);
+        loader.notes.given = loader.keys().map(str::to_owned).collect();
         Ok((config, loader.notes))
     }
 
@@ -60,6 +61,13 @@ impl Config {
         Ok((resolve(&self.addr).context("invalid server.addr")?, status))
     }
 
+    /// Returns where the Raft logs should be.
+    pub fn log_dir(&self) -> Result<server::LogDirConfig> {
+        let is_set = !self.raft_log_dir.as_os_str().is_empty();
+        let path = if is_set { super::log_dir_outside(&self.data_dir, &self.raft_log_dir)? } else { None };
+        Ok(server::LogDirConfig { path, may_move: self.move_raft_logs })
+    }
+
     /// Returns `storage.max-key-size` within its bounds.
     pub(super) fn key_bytes_max(&self) -> u64 {
         self.max_key_size.clamp(1 << 10, shard::KeyLimit::BYTES_MAX as u64)
@@ -67,9 +75,8 @@ impl Config {
 
     /// Describes the settings that are accepted, but do not do what they do in TiKV.
     pub(super) fn warnings(&self, loader: &Loader) -> Vec<String> {
-        let logs = self.data_dir.join("shard-*/log");
         let directories = loader.deferred.iter().filter(|setting| setting.value.as_str() != Some("")).map(|setting| {
-            format!("{}: {} has no effect; the Raft logs are in {}", setting.place, setting.key, logs.display())
+            format!("{}: {} has no effect; only raft-engine.dir places the Raft logs", setting.place, setting.key)
         });
         let labels = self.labels.iter().filter(|(name, value)| !is_valid_label(name, value)).map(|(name, value)| {
             format!(

@@ -27,6 +27,16 @@ base::metrics! {
 }
 
 base::metrics! {
+    pub(crate) const LOG_DISK_METRICS("basalt_log_disk_", []) = |report: DiskReport| {
+        Gauge capacity_bytes "The size of the disk of `raft-engine.dir`. Absent unless that is another device."
+            = report.space.capacity;
+        Gauge available_bytes "The free part of that disk, including the reserve." = report.space.available;
+        Gauge reserve_bytes "The space that the node keeps free on that disk." = report.reserve;
+        Gauge full_level "The level of that disk. `basalt_disk_full_level` is the higher one of both disks." = report.usage as u64;
+    }
+}
+
+base::metrics! {
     /// Counters of the comparisons that a node starts.
     pub(crate) struct CompareMetrics("basalt_compare_", ["core"]) {
         Counter regions_total "Regions whose replicas this node has compared in the background.";

@@ -11,6 +11,7 @@ mod flow;
 pub(crate) mod log_task;
 pub(crate) mod merge;
 pub(crate) mod metrics;
+pub(crate) mod pause;
 pub(crate) mod pd_stream;
 mod readiness;
 mod recovery;
@@ -58,10 +59,14 @@ pub(crate) struct Coordinator {
     pub(crate) gc_notices: RefCell<Vec<pd_client::Notice>>,
     pub(crate) readiness: Cell<Readiness>,
     pub(crate) wake_store_heartbeat: executor::Notify,
+    /// Wakes the tasks that wait for an interval of the settings.
+    pub(crate) settings_changed: executor::Notify,
     pub(crate) compare_metrics: CompareMetrics,
     pub(crate) pd_metrics: PdStreamMetrics,
     /// The last poll of the disk, unless it failed. A scrape reads it, so that a hung disk does not block the scrape.
     pub(crate) disk: Cell<Option<DiskReport>>,
+    /// The same for a log directory on another device.
+    pub(crate) log_disk: Cell<Option<DiskReport>>,
 }
 
 impl Coordinator {
@@ -82,9 +87,11 @@ impl Coordinator {
             gc_notices: RefCell::default(),
             readiness: Cell::new(Readiness::Ready),
             wake_store_heartbeat: executor::Notify::new(),
+            settings_changed: executor::Notify::new(),
             compare_metrics: CompareMetrics::default(),
             pd_metrics: PdStreamMetrics::default(),
             disk: Cell::new(None),
+            log_disk: Cell::new(None),
         })
     }
 

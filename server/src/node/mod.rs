@@ -15,10 +15,11 @@
 pub(crate) mod destroyed;
 mod log_checkpoints;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use arc_swap::ArcSwap;
 use base::{CoreId, PeerId, RegionId, ShardId};
 use engine::{DiskBudget, Engine};
 use executor::{MailboxReceiver, MailboxSender};
@@ -29,7 +30,7 @@ use service::cdc::CdcLimits;
 use shard::{Claim, ConnectionOwners, CoreHost, CoreMessage, NodeShared, Tombstones};
 
 use crate::ident::IdentFile;
-use crate::{DiskConfig, NodeConfig, NodeError, NodeIdent};
+use crate::{NodeConfig, NodeError, NodeIdent, NodeSettings};
 use destroyed::DestroyedRangesFile;
 use log_checkpoints::LogCheckpoints;
 
@@ -43,6 +44,10 @@ pub trait EngineSource: Send + Sync + 'static {
     /// Returns the budget that the engines use, for the other background work of the node. Called once per start.
     fn disk_budget(&self) -> Arc<DiskBudget> {
         Arc::default()
+    }
+    /// Returns whether the two directories share a device. Runs on the blocking pool.
+    fn is_same_device(&self, data_dir: &Path, log_dir: &Path) -> bool {
+        log_dir.starts_with(data_dir)
     }
     /// Sums the files in `data_dir` that [have user data](crate::has_user_data) by their keys. Runs on the blocking pool.
     fn encryption_usage(&self, _data_dir: &Path) -> std::io::Result<encryption::Usage> {
@@ -59,6 +64,8 @@ pub trait EngineSource: Send + Sync + 'static {
     }
     /// Called before the directory of `shard` is deleted, for engines that keep their data elsewhere.
     fn on_removal(&self, _shard: ShardId) {}
+    /// Sets the capacity of the block cache that the engines share. Runs on the blocking pool.
+    fn resize_cache(&self, _bytes: u64) {}
     /// Receives the wall-clock time periodically, for TTL expiry.
     fn tick(&self, _unix_seconds: u64) {}
     /// Called when a peer becomes leader. Tests use it to check that a term has only one leader.
@@ -82,7 +89,7 @@ pub struct NodeReady {
 
 /// A start-up or shutdown command from the coordinator to a core.
 pub(crate) enum ToCore {
-    Open { shared: Arc<NodeShared>, logs: Vec<LogConfig>, ident: NodeIdent },
+    Open { shared: Arc<NodeShared>, config: Arc<shard::ShardConfig>, logs: Vec<LogConfig>, ident: NodeIdent },
     Serve { erase: Vec<(ShardId, RegionId)>, routes: Vec<(RegionId, Option<ShardId>)> },
     Drain,
     Close,
@@ -117,6 +124,8 @@ pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
     pub(crate) ident_file: IdentFile,
+    /// The log directory, if it is on another device. Set before the shards open.
+    pub(crate) log_disk: OnceLock<PathBuf>,
     /// Whether this node posts the notice of an upgrade that is neither finalized nor held.
     pub(crate) reminds_of_upgrade: AtomicBool,
     pub(crate) mailboxes: Vec<MailboxSender<CoreMessage>>,
@@ -126,7 +135,8 @@ pub struct Node {
     pub(crate) from_cores: Mutex<Option<MailboxReceiver<FromCore>>>,
     pub(crate) on_ready: Box<dyn Fn(NodeReady) + Send + Sync>,
     failure: Mutex<Option<String>>,
-    disk_limits: Mutex<DiskConfig>,
+    /// The current settings. Only `settings::Configurator` replaces them.
+    pub(crate) settings: ArcSwap<NodeSettings>,
     /// Whether the disk could fill up between two ordinary polls.
     pub(crate) polls_disk_fast: AtomicBool,
     pub(crate) connections: Vec<net::ConnectionCounter>,
@@ -152,6 +162,7 @@ impl Node {
         on_ready: impl Fn(NodeReady) + Send + Sync + 'static,
     ) -> Arc<Node> {
         let cores = config.cores.max(1);
+        let settings = config.source.as_ref().map_or_else(|| NodeSettings::from(&config), |source| source.settings());
         let (mailboxes, mailbox_receivers): (Vec<_>, Vec<_>) =
             (0..cores).map(|_| executor::mailbox(config.mailbox_capacity)).unzip();
         let (to_cores, command_receivers): (Vec<_>, Vec<_>) = (0..cores).map(|_| executor::mailbox(4)).unzip();
@@ -160,8 +171,9 @@ impl Node {
         let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
             ident_file: IdentFile::new(config.data_dir.clone()),
+            log_disk: OnceLock::new(),
             reminds_of_upgrade: AtomicBool::new(false),
-            disk_limits: Mutex::new(config.disk),
+            settings: ArcSwap::from_pointee(settings),
             polls_disk_fast: AtomicBool::new(false),
             connection_owners: ConnectionOwners::new(cores, &config.shard),
             services: ServiceResources::new(&config.service),
@@ -190,9 +202,9 @@ impl Node {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Locks the current limits on disk usage.
-    pub(crate) fn disk_limits(&self) -> std::sync::MutexGuard<'_, DiskConfig> {
-        self.disk_limits.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Returns the current settings.
+    pub(crate) fn settings(&self) -> Arc<NodeSettings> {
+        self.settings.load_full()
     }
 
     pub(crate) fn fail(&self, reason: String) {

@@ -18,7 +18,7 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let (store, mut failed_at, mut may_be_posted) = (host.node.store.0, None, false);
     loop {
-        executor::sleep(node.config.store_heartbeat.min(Notice::LIFETIME / 4)).await;
+        executor::sleep(node.settings().store_heartbeat.min(Notice::LIFETIME / 4)).await;
         let ((lag, failures), now, mut notices) =
             (node.cdc_limits.take_lag_and_failures(), executor::now(), coordinator.gc_notices.borrow().clone());
         if node.reminds_of_upgrade.load(std::sync::atomic::Ordering::Relaxed) {
@@ -34,6 +34,13 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         if let Some(last) = drain_failures(&coordinator).iter().find(|last| last.failed_copies > 2) {
             let text = format!("cannot copy region {} out of a surplus shard; its /status has the cause", last.region);
             warn("drain-blocked", &text);
+        }
+        if let Some((disk, dir)) = coordinator.log_disk.get().zip(node.log_disk.get())
+            && disk.usage > shard::DiskUsage::Normal
+        {
+            let text =
+                format!("rejects writes because the disk of its Raft logs is full; free space in {}", dir.display());
+            warn("log-disk-full", &text);
         }
         if lag >= MINUTE {
             warn("feed-lags", &format!("has a change feed that is {} s behind", lag.as_secs()));

@@ -30,6 +30,7 @@ use crate::coordinator::{Coordinator, addresses, balance};
 use crate::error::{lock_error, pd_error};
 use crate::ident::identify;
 use crate::inventory::Inventory;
+use crate::log_dir::{self, Logs};
 use crate::node::{FromCore, ToCore};
 use crate::pd::heartbeat::{region_heartbeats, store_heartbeats};
 use crate::pd::{keyspace_bounds, resolved_ts, watermarks};
@@ -79,9 +80,11 @@ async fn serve(
         std::mem::forget(lock);
     }
     crate::encryption::load_keys(data_dir, node.config.encryption()).await?;
+    let mut logs = Box::pin(Logs::find_for_start(&node.config)).await?;
     crate::drain::resume_removal(node).await?;
     let mut inventory = Inventory::take(node).await?;
-    let starting = Box::pin(start(node, &coordinator, from_cores, &mut inventory));
+    log_dir::check_destination(&node.config).await?;
+    let starting = Box::pin(start(node, &coordinator, from_cores, &mut inventory, &mut logs));
     let (ident, start) = futures_util::select_biased! {
         started = starting.fuse() => started?,
         () = executor::shutdown_signal().fuse() => return Ok(()),
@@ -145,7 +148,7 @@ async fn serve(
         spawn_background(report_splits(coordinator.clone())),
         spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),
         spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),
-        spawn_background(resolved_ts::advance(coordinator.clone(), node.config.shard.advance_ts_interval)),
+        spawn_background(resolved_ts::advance(node.clone(), coordinator.clone())),
         spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
         spawn_background(crate::log_backup::run(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::conditions::post(node.clone(), coordinator.clone())),
@@ -155,7 +158,7 @@ async fn serve(
         spawn_background(crate::compare::verdicts::follow(node.clone(), coordinator.clone(), verdicts)),
         spawn_background(crate::node::destroyed::keep_saved(node.clone(), host.clone())),
         spawn_background(store_heartbeats(node.clone(), coordinator.clone(), ident.start_timestamp)),
-        spawn_background(region_heartbeats(node.clone(), host.clone())),
+        spawn_background(region_heartbeats(node.clone(), coordinator.clone(), host.clone())),
     ];
     keyspace_bounds::ensure(&coordinator, node.config.api).await;
     (node.on_ready)(NodeReady {
@@ -187,6 +190,7 @@ async fn start(
     coordinator: &Rc<Coordinator>,
     from_cores: &mut MailboxReceiver<FromCore>,
     inventory: &mut Inventory,
+    logs: &mut Logs,
 ) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
     let pd = futures_util::select_biased! {
         pd = retry_while_pd_is_down(async || connect(&node.config).await).fuse() => pd?,
@@ -196,10 +200,24 @@ async fn start(
         // A refusal at this point leaves the directory free for another cluster.
         retry_while_pd_is_down(async || compatibility::check(&pd, None).await).await?;
     }
-    let is_disk_full = reserve_files::release_for_start(&node.config).await;
-    let started = start_shards(node, coordinator, from_cores, inventory, pd).await;
-    if is_disk_full {
-        reserve_files::restore_after_start(&node.config).await;
+    let (config, mut full_disks) = (&node.config, Vec::new());
+    if reserve_files::release_for_start(config, &config.data_dir).await {
+        full_disks.push(config.data_dir.clone());
+    }
+    let started = async {
+        let (mut ident, start) = retry_while_pd_is_down(async || identify(config, &pd).await).await?;
+        Box::pin(logs.settle(node, &mut ident)).await?;
+        if let Some(dir) = log_dir::separate_disk(node, &ident).await {
+            if reserve_files::release_for_start(config, &dir).await {
+                full_disks.push(dir.clone());
+            }
+            node.log_disk.get_or_init(|| dir);
+        }
+        Ok((start_shards(node, coordinator, from_cores, inventory, pd, ident).await?, start))
+    }
+    .await;
+    for dir in full_disks {
+        reserve_files::restore_after_start(config, &dir).await;
     }
     started
 }
@@ -210,8 +228,8 @@ async fn start_shards(
     from_cores: &mut MailboxReceiver<FromCore>,
     inventory: &mut Inventory,
     pd: PdClient,
-) -> Result<(NodeIdent, Option<StoreStart>), NodeError> {
-    let (mut ident, start) = retry_while_pd_is_down(async || identify(&node.config, &pd).await).await?;
+    mut ident: NodeIdent,
+) -> Result<NodeIdent, NodeError> {
     coordinator.addresses.exclude_below(ident.level());
     coordinator.attach_pd(pd);
     let shared = Arc::new(NodeShared {
@@ -232,8 +250,14 @@ async fn start_shards(
     // A log backup may be running until PD says otherwise.
     shared.resources.gap_switch.switch_on_at(executor::now());
     shared.resources.disk_budget.set_limit(node.config.shard.background_bytes_per_second);
+    if node.log_disk.get().is_some() {
+        shared.resources.disk_budget.ignore_logs();
+    }
     let logs = inventory.log_configs(&node.config.log);
-    send_to_cores(node, || ToCore::Open { shared: shared.clone(), logs: logs.clone(), ident: ident.clone() }).await?;
+    let config = Arc::new(log_dir::shard_config(node, logs.len()).await);
+    let open =
+        || ToCore::Open { shared: shared.clone(), config: config.clone(), logs: logs.clone(), ident: ident.clone() };
+    send_to_cores(node, open).await?;
     let mut claims: Vec<Claim> = Vec::new();
     let mut all_tombstones = Tombstones::new();
     let mut all_lost = Vec::new();
@@ -265,7 +289,7 @@ async fn start_shards(
     for _ in &node.to_cores {
         let Some(FromCore::Started) = from_cores.recv().await else { return Err(NodeError::Stopped) };
     }
-    Ok((ident, start))
+    Ok(ident)
 }
 
 /// Connects to the PD of the cluster that the data directory belongs to.

@@ -14,7 +14,7 @@ use shard::{Control, CoreHost, Shard, ShardMetrics, reply};
 use super::Status;
 use crate::coordinator::Coordinator;
 use crate::coordinator::balance::BALANCER_METRICS;
-use crate::coordinator::metrics::{CompareMetrics, DISK_METRICS, LogBackupMetrics};
+use crate::coordinator::metrics::{CompareMetrics, DISK_METRICS, LOG_DISK_METRICS, LogBackupMetrics};
 use crate::coordinator::pd_stream::PdStreamMetrics;
 use crate::encryption::ENCRYPTION_METRICS;
 use crate::{MemoryBudget, NodeIdent};
@@ -99,6 +99,7 @@ pub fn metric_families() -> Vec<Family> {
         PdStreamMetrics::TABLE.describe(),
         BALANCER_METRICS.describe(),
         DISK_METRICS.describe(),
+        LOG_DISK_METRICS.describe(),
         BACKGROUND_IO.describe(),
         GC.describe(),
         net::AUTHORIZATION_METRICS.describe(),
@@ -144,6 +145,7 @@ pub(crate) fn core_metrics(
         families.extend(BACKGROUND_IO.read(&host.node.resources.disk_budget, &[]));
         families.extend(BALANCER_METRICS.read(&coordinator.balancer, &[core]));
         families.extend(coordinator.disk.get().iter().flat_map(|report| DISK_METRICS.read(report, &[])));
+        families.extend(coordinator.log_disk.get().iter().flat_map(|report| LOG_DISK_METRICS.read(report, &[])));
     }
     families
 }
@@ -172,7 +174,7 @@ impl Status {
             tls.refresh().await;
             families.extend(TLS_RELOAD_METRICS.read(&tls.reloads(), &[]));
         }
-        families.extend(MEMORY.read(&self.node.config.memory_budget, &[]));
+        families.extend(MEMORY.read(&self.node.settings().memory_budget, &[]));
         families.extend(PROCESS.read(&(), &[]));
         families.extend(ENCRYPTION_METRICS.read(&crate::encryption::report(&self.node, &self.host), &[]));
         families.extend(IDENTITY.read(&self.ident, &[]));

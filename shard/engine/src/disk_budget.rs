@@ -69,6 +69,7 @@ impl LogDelays {
 #[derive(Debug, Default)]
 struct State {
     configured: Option<u64>,
+    ignores_logs: bool,
     automatic: Option<u64>,
     calm_windows: u32,
     /// The slow writes since the last calm window.
@@ -98,6 +99,11 @@ impl DiskBudget {
     /// Sets an upper limit in bytes per second; 0 means none.
     pub fn set_limit(&self, rate: u64) {
         self.state.lock().configured = Some(rate).filter(|rate| *rate > 0);
+    }
+
+    /// Turns the automatic limit off, for Raft logs on another device. Call it before the first report.
+    pub fn ignore_logs(&self) {
+        self.state.lock().ignores_logs = true;
     }
 
     /// Returns the current limit in bytes per second.
@@ -148,6 +154,9 @@ impl DiskBudget {
     /// waiting for another thread, which may have a low priority. The caller then reports these writes with its next.
     pub fn report(&self, now: Instant, delays: &LogDelays, debt_percent: u32) -> bool {
         let Some(mut state) = self.state.try_lock() else { return false };
+        if state.ignores_logs {
+            return true;
+        }
         if debt_percent >= state.debt.0 || now >= state.debt.1 {
             state.debt = (debt_percent.min(100), now + DEBT_LIFETIME);
         }
@@ -252,6 +261,16 @@ mod tests {
             budget.set_limit(limit);
             assert_eq!(run(&budget, 500, 0).0, expected);
         }
+    }
+
+    #[test]
+    fn slow_logs_on_another_device_set_no_limit() {
+        let budget = DiskBudget::default();
+        budget.ignore_logs();
+        run(&budget, 50, 0);
+        assert_eq!(budget.limit(), None);
+        budget.set_limit(RATE_MIN);
+        assert_eq!(budget.limit(), Some(RATE_MIN));
     }
 
     #[test]

@@ -418,10 +418,14 @@ impl Cluster {
         }
         let cores = config.cores;
         config.pd = self.pd_addresses();
+        config.log_dir = self.draw_log_dir(index);
         config.log.encryption = self.nodes[index].keys.next();
         config.shard.muted_store = Some(self.muted_store.clone());
         config.labels.extend(self.plan.rules.then(|| ("node".to_owned(), index.to_string())));
         config.seed = self.prng.next_u64();
+        if self.plan.has(Feature::SettingChanges) {
+            config.source = Some(super::mixed::setting_changes::DrawnConfig::source(&config));
+        }
         let serving_store = self.nodes[index].serving_store.clone();
         serving_store.store(0, Ordering::Relaxed);
         let ready = move |ready: NodeReady| serving_store.store(ready.store_id, Ordering::Relaxed);

@@ -129,7 +129,9 @@ impl Cluster {
     fn corruptible_blocks(&self, index: usize, is_crash: bool) -> Vec<Block> {
         let disk = self.sim.disk(self.nodes[index].sim);
         let mut blocks: Vec<Block> = Vec::new();
-        for (path, _) in disk.files() {
+        // An interrupted move may have left another copy.
+        let root = self.log_dir(index).unwrap_or_else(|| self.nodes[index].config.data_dir.clone());
+        for (path, _) in disk.files().into_iter().filter(|(path, _)| path.ancestors().nth(3) == Some(root.as_path())) {
             let bytes = disk.durable_bytes(&path).unwrap_or_default();
             let units = bytes.chunks(UNIT).enumerate().filter(|(_, unit)| unit.starts_with(MAGIC));
             blocks.extend(units.map(|(number, unit)| Block::new(&path, number, unit)));

@@ -26,10 +26,14 @@ impl Cluster {
         let shard = ShardId(self.prng.below(ident.shards.into()) as u32);
         let (disk, data_dir) = (self.sim.disk(node), &self.nodes[index].config.data_dir);
         let dir = shard_dir(data_dir, shard);
-        let detached = match self.prng.below(6) {
-            0 => vec![disk.detach(&data_dir.join("node.json"))],
-            1 => vec![disk.detach(&dir.join("log"))],
-            2 => vec![engines.detach(shard)],
+        let detached = match (self.prng.below(6), ident.log_dir()) {
+            (3 | 4, Some(log_dir)) => {
+                base::rare::reached("start without the log disk");
+                vec![disk.detach(log_dir)]
+            }
+            (0, _) => vec![disk.detach(&data_dir.join("node.json"))],
+            (1, _) => vec![disk.detach(&ident.shard_log_dir(data_dir, shard))],
+            (2, _) => vec![engines.detach(shard)],
             _ => vec![disk.detach(&dir), engines.detach(shard)],
         };
         engines.set_detached_files(true);
@@ -52,7 +56,7 @@ impl Cluster {
             self.kill(index);
             self.restart_node(index);
             let disk = self.sim.disk(node);
-            let writes = disk.counters().writes_total + self.prng.range(1, 8);
+            let writes = disk.counters().writes_total + self.prng.range(1, 8) + self.draw_move_writes(index);
             self.sim.run_until(Duration::from_secs(1), || disk.counters().writes_total >= writes);
             assert!(self.sim.running(node), "seed {}: a node does not start after an interrupted start", self.seed);
         }

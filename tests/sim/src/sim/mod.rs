@@ -29,6 +29,7 @@ mod light_load_scenarios;
 mod liveness_scenarios;
 mod log_backup;
 mod log_corruption;
+mod log_disk;
 mod lost_files;
 mod many_cores_scenarios;
 pub mod mixed;

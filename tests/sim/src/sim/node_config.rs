@@ -81,6 +81,7 @@ fn base_config(prng: &mut Prng) -> NodeConfig {
         pd_options: PdOptions::default(),
         join_only: false,
         data_dir: PathBuf::from("/node"),
+        log_dir: Default::default(),
         // A reserve file uses memory in the simulator, so only the full disk scenarios enable it.
         disk: DiskConfig { reserve_bytes: Some(0), ..DiskConfig::default() },
         cores: 1,

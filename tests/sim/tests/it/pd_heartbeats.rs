@@ -155,6 +155,7 @@ pub(super) fn config(cores: usize) -> NodeConfig {
         pd_options: Default::default(),
         join_only: false,
         data_dir: PathBuf::from("/node"),
+        log_dir: Default::default(),
         disk: Default::default(),
         cores,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,

@@ -10,6 +10,7 @@ use super::{Mix, Switch};
 pub const RARE_STATES: &[&str] = &[
     "GC overtakes a flashback",
     "GC passes an abandoned transaction",
+    "Raft logs moved",
     "SST recompressed",
     "SST rewritten for encryption",
     "a compaction expires a value",
@@ -55,6 +56,7 @@ pub const RARE_STATES: &[&str] = &[
     "restore from a copy with missing files",
     "restore refused across a gap",
     "scan of cached runs",
+    "settings changed at run time",
     "shard removed",
     "size estimated from a sample",
     "snapshot during a GC sweep",
@@ -64,6 +66,7 @@ pub const RARE_STATES: &[&str] = &[
     "start on a full disk",
     "start refused for lost files",
     "start with the engine ahead of the log",
+    "start without the log disk",
     "store of an older release",
     "table restored",
     "table restored to a moment",

@@ -1,0 +1,108 @@
+//! Decides whether a directory has a node's current logs, or is free to receive them.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use executor::fs::DirLock;
+
+use crate::error::{LogDirError, io_error};
+use crate::log_place::{OWNER_FILE, Owner};
+use crate::{NodeError, NodeIdent};
+
+/// The scratch file with which a move tries direct I/O.
+pub(super) const PROBE_FILE: &str = "probe.tmp";
+
+/// Locks `dir` if it has the current logs of the node. Creates no file in any other directory.
+pub(super) async fn lock_own(ident: &NodeIdent, dir: &Path) -> Result<DirLock, NodeError> {
+    check_own(ident, dir, Owner::load(dir).await?.as_ref())?;
+    let lock = lock(dir).await?;
+    // Another process may have changed it before the lock was taken.
+    check_own(ident, dir, Owner::load(dir).await?.as_ref())?;
+    Ok(lock)
+}
+
+pub(super) async fn lock(dir: &Path) -> Result<DirLock, NodeError> {
+    executor::fs::lock_dir(dir).await.map_err(|source| match source.kind() {
+        ErrorKind::WouldBlock => LogDirError::InUse { dir: dir.to_owned() }.into(),
+        _ => io_error("lock", dir)(source),
+    })
+}
+
+fn check_own(ident: &NodeIdent, dir: &Path, owner: Option<&Owner>) -> Result<(), LogDirError> {
+    let Some(place) = &ident.logs else { return Ok(()) };
+    let (dir, recorded) = (dir.to_owned(), place.path.clone());
+    match owner {
+        None => Err(LogDirError::Absent { dir, recorded }),
+        Some(owner) if !is_of_store(owner, ident) => {
+            Err(LogDirError::Foreign { dir, store: owner.store_id, cluster: owner.cluster_id, recorded })
+        }
+        Some(owner) if owner.id != place.id => Err(LogDirError::Superseded { dir, recorded }),
+        Some(owner) if owner.saves < place.saves => Err(LogDirError::StaleLogs { dir }),
+        // The owner's record is saved first, so a crash may leave it one ahead.
+        Some(owner) if owner.saves > place.saves + 1 || owner.starts > ident.starts => {
+            Err(LogDirError::StaleData { dir })
+        }
+        Some(_) => Ok(()),
+    }
+}
+
+fn is_of_store(owner: &Owner, ident: &NodeIdent) -> bool {
+    (owner.cluster_id, owner.store_id) == (ident.cluster_id, ident.store_id)
+}
+
+/// Checks that `dir` is absent or empty, or has only the copy that the node's last move has left.
+pub(super) async fn check_free(data_dir: &Path, ident: Option<&NodeIdent>, dir: &Path) -> Result<(), NodeError> {
+    // The node deletes and scans these directories.
+    let top =
+        dir.strip_prefix(std::path::absolute(data_dir).unwrap_or_default()).ok().and_then(|rest| rest.iter().next());
+    if top.and_then(|top| top.to_str()).is_some_and(|top| top == "import" || top.starts_with("shard-")) {
+        return Err(LogDirError::Reserved { dir: dir.to_owned() }.into());
+    }
+    if let Some(owner) = Owner::load(dir).await? {
+        let unused = ident.and_then(|ident| ident.unused_logs.as_ref());
+        if unused.is_some_and(|unused| unused.id == owner.id && unused.path == dir) {
+            return Ok(());
+        }
+        return Err(LogDirError::Taken { dir: dir.to_owned(), store: owner.store_id, cluster: owner.cluster_id }.into());
+    }
+    let is_harmless = |name: &String| {
+        ["lost+found", "LOCK", PROBE_FILE].contains(&name.as_str()) || name.strip_suffix(".tmp") == Some(OWNER_FILE)
+    };
+    match super::transfer::list(dir).await?.into_iter().find(|name| !is_harmless(name)) {
+        Some(name) => Err(LogDirError::NotEmpty { dir: dir.to_owned(), name }.into()),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: &str = r#"{"format":5,"level":2,"cluster_id":7,"store_id":1,"api":"V1","shards":1,"starts":3,
+        "logs":{"path":"/fast","id":11,"saves":20},"unused_logs":{"path":"/old","id":12,"saves":9}}"#;
+    const OWNER: &str = r#"{"format":1,"cluster_id":7,"store_id":1,"id":11,"starts":3,"saves":20}"#;
+
+    fn check(from: &str, to: &str) -> Result<(), LogDirError> {
+        let (ident, dir) = (NodeIdent::parse(NODE.as_bytes()).expect("valid"), Path::new("/fast"));
+        assert_eq!(ident.log_dir(), Some(dir));
+        check_own(&ident, dir, Some(&Owner::parse(dir, OWNER.replace(from, to).as_bytes())?))
+    }
+
+    #[test]
+    fn stored_records_match_also_after_a_crash_between_their_writes() {
+        for (from, to) in [("20", "20"), ("20", "21"), (":3", ":2")] {
+            check(from, to).expect(to);
+        }
+    }
+
+    #[test]
+    fn each_mismatch_has_its_own_error() {
+        assert!(matches!(check(":7", ":8"), Err(LogDirError::Foreign { cluster: 8, .. })));
+        assert!(matches!(check("store_id\":1", "store_id\":2"), Err(LogDirError::Foreign { store: 2, .. })));
+        assert!(matches!(check("11", "12"), Err(LogDirError::Superseded { .. })));
+        assert!(matches!(check("20", "19"), Err(LogDirError::StaleLogs { .. })));
+        assert!(matches!(check("20", "22"), Err(LogDirError::StaleData { .. })));
+        assert!(matches!(check(":3", ":4"), Err(LogDirError::StaleData { .. })));
+        assert!(matches!(check("format\":1", "format\":2"), Err(LogDirError::Unreadable { .. })));
+    }
+}
