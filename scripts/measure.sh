@@ -6,6 +6,7 @@ cd "$(dirname "$0")/.."
 # The name, the command, and what it measures.
 cases='
 costs          | costs                 | Instructions and other counts per operation, beside BASELINE (the last release, or none). Takes CASES.
+metering       | metering              | The instructions that a subscriber of Top SQL adds to a get, and that metering adds to a BASELINE without it
 restarts       | cluster restarts      | Write outages in NUMBER (3) rolling restarts
 disk           | cluster disk          | Write outages when a Raft log hangs or fails, in NUMBER (10) rounds
 upgrade        | cluster upgrade       | An upgrade from BASELINE=old/basalt under load, the way back, and the finalization
@@ -23,6 +24,7 @@ distant-cores  | cluster distant-cores | Migrations between cores over delayed l
 ycsb           | scripts/ycsb.sh       | go-ycsb. Takes RECORDS, OPERATIONS and THREADS, or BASELINE and CASES. Needs Go.
 pushdown       | scripts/tidb.sh bench | Pushdown against the same TiDB on its built-in store. Needs Go.
 sysbench       | sysbench              | sysbench through TiDB, in turn with a BASELINE of 0.2.0 or newer. Needs Go and sysbench.
+cache          | scripts/tidb.sh cache | The memory that returns when SET CONFIG halves the block cache under load. Needs Go and sysbench.
 scan           | example perf scan     | The cost of each of NUMBER (3000000) rows in the coprocessor, against bare RocksDB
 backup         | backup                | Backup and restore of SIZES (0.5,5) GB, against a bare scan and batch puts
 core-holds     | module core_holds     | The longest poll of a core under very large requests, over ROUNDS (5)
@@ -72,6 +74,11 @@ costs() {
   baseline=${BASELINE:-$(scripts/baseline.sh)}
   [ "$baseline" != none ] || baseline=
   module cost_bench --dumps "$BASALT_TARGET_DIR/costs" ${baseline:+--baseline "$baseline"} ${CASES:+--only "$CASES"} "$@"
+}
+
+metering() {
+  scripts/deps.sh costs
+  module cost_bench.metering --dumps "$BASALT_TARGET_DIR/costs" ${BASELINE:+--baseline "$BASELINE"} "$@"
 }
 
 size() {

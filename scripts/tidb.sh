@@ -7,11 +7,12 @@
 #   suite         TiDB's tests/integrationtest
 #   realtikv      TiDB's tests/realtikvtest
 #   differential  pushed expressions and executors against TiDB's own evaluation
-#   workloads     sysbench, TPC-C, index creation, imports and features
+#   workloads     sysbench, TPC-C, index creation, imports, CPU profiles and features
 #   backup        backup and restore, with br and with Basalt's commands
 #   authorization TiDB, br and TiCDC with their roles
 #   bench         pushdown speed against unistore
 #   sysbench      sysbench's speed, optionally against another build
+#   cache         the memory that returns when SET CONFIG halves the block cache under load
 #
 # TiDB's programs, at the version of tests/tidb/go.mod, are cached in ${XDG_CACHE_HOME:-~/.cache}/basalt/tidb-VERSION. The first
 # run builds them, in about 13 CPU minutes. BASALT_BIN overrides the server binary.

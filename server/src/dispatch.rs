@@ -51,6 +51,7 @@ pub(crate) fn start(
     let cdc = service::cdc::CdcEndpoint::new(&service, node.cdc_limits.clone());
     let router = cdc.add_to(router).add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, &service, node.config.shard.import);
+    let router = service::metering::add_service(router, &service);
     let replicas = Rc::new(crate::compare::service::Endpoint { node: node.clone(), host: host.clone() });
     let router = router.add(Rc::new(ReplicaService::new(replicas)));
     let log_backup = Rc::new(crate::log_backup::service::Endpoint { node: node.clone(), host: host.clone() });
@@ -115,7 +116,7 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
     match message {
         ShardMessage::Report => report_regions(host, async |shard| shard.region_ids()),
         ShardMessage::ReportChanged => {
-            let period = node.config.region_heartbeat;
+            let period = node.settings().region_heartbeat;
             report_regions(host, async move |shard| shard::status::regions_to_report(shard, period).await);
         }
         ShardMessage::ReportRegions { shard, regions } => {

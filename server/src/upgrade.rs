@@ -87,11 +87,11 @@ impl Upgrader {
 
     /// Runs until the node stops.
     pub(crate) async fn follow_stores(mut self) {
-        let period = self.node.config.store_heartbeat;
         let log = |error: &NodeError| tracing::debug!(%error, "failed to refresh the stores; using the cached ones");
         let mut pause = FIRST_PAUSE;
         loop {
             let is_done = Box::pin(self.exchange_levels()).await.inspect_err(log).unwrap_or(false);
+            let period = self.node.settings().store_heartbeat;
             pause = if is_done { period } else { pause.min(period) };
             executor::sleep(pause).await;
             pause = pause.saturating_mul(2);

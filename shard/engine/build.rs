@@ -3,11 +3,12 @@
 use std::error::Error;
 use std::path::Path;
 
-const SOURCES: [&str; 14] = [
+const SOURCES: [&str; 15] = [
     "src/rocks/encrypted_files.cc",
     "src/rocks/file_checksum.cc",
     "src/rocks/file_system.cc",
     "src/rocks/full_disk.cc",
+    "src/rocks/limits.cc",
     "src/rocks/link.cc",
     "src/rocks/memtable/memtable.cc",
     "src/rocks/partitioner.cc",

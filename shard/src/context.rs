@@ -72,7 +72,7 @@ pub enum ShardEvent {
 /// Receives the events of shards. It is called while the peers are borrowed, so it must not call the shard.
 pub type EventHandler = Rc<dyn Fn(ShardId, ShardEvent)>;
 
-/// The parts of a shard that never change while it runs.
+/// The parts of a shard that all its modules use.
 pub struct ShardContext {
     /// The shard's id within the node.
     pub id: ShardId,
@@ -80,8 +80,9 @@ pub struct ShardContext {
     pub store: StoreId,
     /// The storage engine.
     pub engine: Engine,
-    /// Settings.
+    /// The settings at the start. Read those that can change from [`settings`](Self::settings).
     pub config: ShardConfig,
+    pub(crate) settings: RefCell<Rc<ShardConfig>>,
     /// Directory of the SSTs that wait to be ingested. Opening the shard empties it.
     pub snap_dir: PathBuf,
     /// Counters.
@@ -99,6 +100,11 @@ pub struct ShardContext {
 }
 
 impl ShardContext {
+    /// Returns the current settings, which [`change_settings`](crate::change_settings) replaces.
+    pub fn settings(&self) -> Rc<ShardConfig> {
+        self.settings.borrow().clone()
+    }
+
     pub(crate) fn emit(&self, event: ShardEvent) {
         (self.on_event)(self.id, event);
     }

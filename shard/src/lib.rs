@@ -50,6 +50,7 @@ pub use driver::raft_loop::close;
 pub use driver::recovery::{Opened, open};
 pub use driver::replay::OpenError;
 pub use driver::retire::retire_shard;
+pub use driver::settings::change_settings;
 pub use lifecycle::uninitialized::UninitializedPeers;
 pub use peer::checks::{RegionStatus, check_store};
 pub use peer::messages::merged_response;
@@ -62,7 +63,7 @@ pub use router::control::{
 };
 pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft};
 pub use router::message::{
-    CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route, reply,
+    CoreMessage, Origin, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route, reply,
 };
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};

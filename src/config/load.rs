@@ -201,6 +201,16 @@ impl Loader {
         }
     }
 
+    /// Returns the merged configuration without checking its keys against each other.
+    pub(super) fn unchecked(&self) -> Result<Config> {
+        extract(&self.settings)
+    }
+
+    /// Returns the keys that have been set.
+    pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
+        self.settings.iter().map(|setting| setting.key.as_str())
+    }
+
     /// Returns the merged keys that only a PD member has.
     pub(super) fn member_keys(&self) -> Result<member::keys::Config> {
         extract(&self.settings).context("invalid configuration")

@@ -1,5 +1,7 @@
 //! What loading a configuration has found besides errors. It is reported once the log is open.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 
 /// The remarks on a configuration.
@@ -12,6 +14,8 @@ pub struct Notes {
     /// Misspelt keys and malformed values that were skipped. They stop a first start, but not a restart: a process that
     /// has run with this file must be able to return.
     pub(crate) mistakes: Vec<String>,
+    /// The keys of a node that a file, a variable or a flag sets.
+    pub(crate) given: BTreeSet<String>,
 }
 
 impl Notes {

@@ -100,7 +100,7 @@ impl Sizing {
             block_cache_bytes: 0,
             range_cache_bytes: 0,
             open_ssts: 0,
-            background_jobs: config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64),
+            background_jobs: background_jobs(config, cores),
             shard: shard_config(config, shards),
             service: service_config(config, shards),
             log: LogConfig { sync, encryption: config.encryption()?, ..LogConfig::default() },
@@ -125,7 +125,7 @@ impl Sizing {
         Ok(sizing)
     }
 
-    fn assigned_bytes(&self) -> u64 {
+    pub(super) fn assigned_bytes(&self) -> u64 {
         self.budget.parts.iter().map(|(_, bytes)| bytes).sum()
     }
 
@@ -133,7 +133,7 @@ impl Sizing {
         self.budget.total_bytes.saturating_sub(self.assigned_bytes())
     }
 
-    fn size_caches(&mut self, config: &Config, machine: &Machine, shards: u64) {
+    pub(super) fn size_caches(&mut self, config: &Config, machine: &Machine, shards: u64) {
         let total = self.budget.total_bytes;
         let mut size = |key: &str, configured: Option<u64>, default: u64| match configured {
             Some(bytes) if bytes > machine.memory_bytes => {
@@ -333,8 +333,12 @@ fn budget_bytes(config: &Config, machine: &Machine, warnings: &mut Vec<String>) 
     }
 }
 
+pub(super) fn background_jobs(config: &Config, cores: usize) -> u64 {
+    config.background_jobs.unwrap_or(cores.clamp(4, 64) as u64)
+}
+
 /// Returns the settings of the services, with the default memory limits.
-fn service_config(config: &Config, shards: u64) -> ServiceConfig {
+pub(super) fn service_config(config: &Config, shards: u64) -> ServiceConfig {
     ServiceConfig {
         inline_value_bytes: config.inline_value_size as usize,
         latency_target: config.latency_target,
@@ -350,6 +354,10 @@ fn service_config(config: &Config, shards: u64) -> ServiceConfig {
             scan_bytes_per_second: config.cdc_scan_bytes_per_second,
             ..Default::default()
         },
+        metering: server::MeteringConfig {
+            report_interval: config.metering_interval,
+            tags_max: config.metering_tags as usize,
+        },
         log_backup: LogBackupConfig {
             is_enabled: config.log_backup_enabled,
             flush_interval: config.log_backup_interval,
@@ -362,14 +370,14 @@ fn service_config(config: &Config, shards: u64) -> ServiceConfig {
 }
 
 /// Returns one shard's share of the limits of the compaction debt.
-pub(super) fn pending_limits(config: &Config, shards: u64) -> shard::PendingLimits {
+fn pending_limits(config: &Config, shards: u64) -> shard::PendingLimits {
     let [soft_bytes, hard_bytes] =
         [config.soft_pending_bytes, config.hard_pending_bytes].map(|bytes| bytes.div_ceil(shards));
     shard::PendingLimits { soft_bytes, hard_bytes }
 }
 
 /// Returns the settings of one of `shards` shards, with the default memory limits.
-fn shard_config(config: &Config, shards: u64) -> ShardConfig {
+pub(super) fn shard_config(config: &Config, shards: u64) -> ShardConfig {
     ShardConfig {
         region_max_bytes: config.region_max_size(),
         region_split_bytes: config.region_split_size,

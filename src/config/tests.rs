@@ -195,7 +195,8 @@ fn durations_may_be_compound_or_fractional() {
 }
 
 const MIB: u64 = 1 << 20;
-const LARGE: Machine = Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
+pub(super) const LARGE: Machine =
+    Machine { allowed_cpus: 16, usable_cpus: 16, memory_bytes: 256 << 30, open_files: 1 << 20 };
 
 pub(super) fn sized(config: &Config) -> Sizing {
     Sizing::new(config, &LARGE, 16, 0).expect("fits the machine")
@@ -211,8 +212,11 @@ fn unsupported_and_misspelt_security_keys_are_rejected() {
         ("security.encryption.data-encryption-method = 'aes256-ctr'", "needs security.encryption.master-key"),
         ("security.encryption.data-encryption-method = 'aes256-gcm'", "expected one of `plaintext`, `aes128-ctr`"),
         ("security.encryption.master-key.type = 'file'", "master-key.path is not set"),
-        ("security.encryption.master-key = { type = 'kms', key-id = 'k', vendor = 'azure' }", "vendor is \"azure\""),
-        ("security.encryption.master-key.gcp.credential-file-path = '/key'", "the KMS of \"gcp\""),
+        ("security.encryption.master-key = { type = 'kms', key-id = 'k', vendor = 'ibm' }", "vendor is \"ibm\""),
+        ("security.encryption.master-key = { type = 'kms', key-id = 'k', vendor = 'azure' }", "keyvault-url must be"),
+        ("security.encryption.master-key = { type = 'kms', key-id = 'k', vendor = 'gcp' }", "projects/P/locations"),
+        ("security.encryption.master-key = { type = 'kms', key-id = 'k', azure.client-id = 'c' }", "= \"azure\""),
+        ("security.encryption.master-key.gcp.credential-file-path = '/key'", "type = \"kms\""),
         ("security.encryption.master-key = { type = 'file', path = '/key', region = 'r' }", "region needs"),
         ("security.encryption.master-key = { type = 'kms', key-id = 'k', aws.access-key = 'a' }", "or neither"),
         ("security.encryption.master-key.aws.acces-key = 'a'", "master-key.aws.access-key`?"),
@@ -367,6 +371,8 @@ fn the_environment_does_not_hide_an_unsupported_value_in_the_file() {
 fn security_settings_reach_another_process_and_credentials_no_document() {
     let text = "[security]\nredact-info-log = true\n\
                 authorization = { mode = 'enforce', nodes = ['node'], admins = ['a', 'b'] }\n\
+                [security.encryption.previous-master-key]\ntype = 'kms'\nvendor = 'azure'\nkey-id = 'k'\n\
+                azure = { tenant-id = 't', client-id = 'c', keyvault-url = 'v', client-secret = 'CREDENTIAL-3' }\n\
                 [security.encryption.master-key]\ntype = 'kms'\nkey-id = 'k'\n\
                 aws = { access-key = 'CREDENTIAL-1', secret-access-key = 'CREDENTIAL-2' }";
     let (config, _) = load(text).expect("valid");
@@ -467,58 +473,4 @@ fn the_effective_configuration_has_tikv_sections_and_derived_values() {
         assert!(document.pointer(&format!("/{}", key.name.replace('.', "/"))).is_some(), "{}", key.name);
     }
     assert!(!document.to_string().contains("null"), "{document}");
-}
-
-#[test]
-fn a_limit_of_the_compaction_debt_is_checked_against_the_current_other_one() {
-    use server::ConfigSource as _;
-    let (_layer, log) = crate::logging::LogFilter::new(tracing_subscriber::EnvFilter::new("info"));
-    let sizing = sized(&Config::default());
-    let (shards, live) = (sizing.shards, LiveConfig::new(Config::default(), sizing, log));
-    let update = |limits: &[(&str, &str)]| {
-        let key = |kind| format!("storage.flow-control.{kind}-pending-compaction-bytes-limit");
-        live.update(&limits.iter().map(|(kind, size)| (key(*kind), json!(size))).collect()).map(drop)
-    };
-    let shares = |soft: u64, hard: u64| shard::PendingLimits {
-        soft_bytes: (soft << 30).div_ceil(shards),
-        hard_bytes: (hard << 30).div_ceil(shards),
-    };
-    assert!(update(&[("soft", "2TiB")]).is_err_and(|error| error.contains("must not be below")));
-    assert_eq!(live.pending_limits(), shares(192, 1024));
-    assert_eq!([update(&[("hard", "4TiB")]), update(&[("soft", "2TiB")])], [Ok(()), Ok(())]);
-    assert!(update(&[("hard", "1TiB")]).is_err());
-    assert_eq!(live.pending_limits(), shares(2048, 4096));
-    assert_eq!(update(&[("hard", "2GiB"), ("soft", "1GiB")]), Ok(()));
-    assert_eq!(live.pending_limits(), shares(1, 2));
-}
-
-#[test]
-fn a_change_at_run_time_applies_all_keys_or_none() {
-    use server::ConfigSource as _;
-    let (_layer, log) = crate::logging::LogFilter::new(tracing_subscriber::EnvFilter::new("info"));
-    let live = LiveConfig::new(Config::default(), sized(&Config::default()), log);
-    let update = |changes: serde_json::Value| live.update(changes.as_object().expect("an object"));
-    let before = live.document();
-    for (key, value, reason) in [
-        ("storage.api-version", json!(2), "cannot be changed at run time"),
-        ("raftstore.capacity", json!("lots"), "invalid raftstore.capacity"),
-        ("raftstore.capacity", json!(null), "invalid raftstore.capacity"),
-        ("storage.reserve-space", json!("2048TiB"), "at most 1024TiB"),
-        ("basalt.latency-target", json!("soon"), "invalid basalt.latency-target"),
-        ("log.levle", json!("info"), "did you mean `log.level`?"),
-        ("log.level", json!("loud"), "invalid log.level"),
-    ] {
-        let mut changes = json!({ "log.level": "debug", "raftstore.capacity": "1GiB" });
-        changes[key] = value;
-        let error = update(changes).expect_err(reason);
-        assert!(error.contains(reason), "{error}");
-        assert_eq!(live.document(), before);
-    }
-    update(json!({ "log.level": "WARN", "raftstore.capacity": "1GiB" })).expect("applied");
-    update(json!({ "basalt.latency-target": "20ms" })).expect("applied");
-    assert_eq!(live.latency_target().as_millis(), 20);
-    let limits = server::DiskConfig { capacity_bytes: 1 << 30, reserve_bytes: Some(1 << 20) };
-    assert_eq!(update(json!({ "storage.reserve-space": 1 << 20 })), Ok(limits));
-    let document: serde_json::Value = live.document().parse().expect("JSON");
-    assert_eq!([&document["log"]["level"], &document["storage"]["reserve-space"]], ["warn", "1MiB"]);
 }

@@ -26,7 +26,7 @@ capacity = "1.5GB"
 gc-life-time = "1h30m"
 ```
 
-A node reads its configuration at start-up; a few keys also [change at run time](../operations.md#change-a-setting-at-run-time).
+A node reads its configuration at start-up; the keys that are marked as online also [change at run time](../operations.md#change-a-setting-at-run-time).
 `/config` on its status port shows the effective value of every key, or `auto` for one that follows the disk's size, and
 the parts of the memory budget under `basalt.memory-budget`. Settings that exceed the budget cause a warning with the
 figures. `--config-check` checks a file without starting. PD members have [their own file](#pd-members).
@@ -37,6 +37,7 @@ at the working directory.
 ## Precedence
 
 A [flag](cli.md#basalt-serve) overrides an environment variable, which overrides the file, which overrides the default.
+A change at run time overrides them all, until one of them gives the key another value.
 A malformed or unsupported value in the file is reported even if it is overridden. The number of cores and the I/O
 backend are flags only.
 
@@ -120,7 +121,7 @@ fn the_configuration_page_is_current() {
             "" => "\n## Top-level keys\n".into(),
             section => format!("\n## `[{section}]`\n"),
         };
-        page += &table_header(&["Key", "Default", "Environment variable", "Meaning"]);
+        page += &table_header(&["Key", "Default", "Online", "Environment variable", "Meaning"]);
         for key in keys {
             let (meaning, default) = match &defaults[key.name] {
                 Value::Null => {
@@ -130,7 +131,8 @@ fn the_configuration_page_is_current() {
                 value => (key.doc, format_default(key, value)),
             };
             let variable = if key.format == "table" { "none".into() } else { variable(key) };
-            page += &row(&[&format!("`{}`", key.name), &default, &variable, meaning]);
+            let online = if key.is_online { "yes" } else { "no" };
+            page += &row(&[&format!("`{}`", key.name), &default, online, &variable, meaning]);
         }
     }
     assert_current("configuration.md", &(page + &pd_section()));

@@ -52,6 +52,11 @@ impl WaitGraph {
         WaitGraph { waits: BTreeMap::new(), count: 0, ttl }
     }
 
+    /// Changes the longest time that a transaction waits.
+    pub fn set_ttl(&mut self, ttl: Duration) {
+        self.ttl = ttl;
+    }
+
     /// Adds an edge, unless it would close a cycle. In that case returns the edges from the holder back to the waiter.
     ///
     /// Cost: visits each edge that is reachable from the holder once.

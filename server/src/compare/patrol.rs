@@ -15,6 +15,7 @@ use shard::CoreHost;
 
 use super::{CompareError, Comparer, review};
 use crate::coordinator::Coordinator;
+use crate::coordinator::pause::pause;
 use crate::{Node, state_file};
 
 const FILE: &str = "compare-progress.json";
@@ -61,7 +62,7 @@ pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         next_save: executor::now(),
         failed_stores: BTreeMap::new(),
     };
-    let review = review::run(&coordinator, &comparer, node.config.shard.compare.interval);
+    let review = review::run(&node, &coordinator, &comparer);
     futures_util::join!(Box::pin(patrol.run()), Box::pin(review));
 }
 
@@ -73,15 +74,16 @@ fn starting_store(region: &metapb::Region) -> Option<u64> {
 
 impl Patrol<'_> {
     async fn run(mut self) {
-        let interval = self.node.config.shard.compare.interval;
-        if interval.is_zero() {
-            return;
-        }
         match state_file::load::<Progress>(&self.node.config.data_dir.join(FILE)).await {
             Some(stored) => (self.progress, self.saved) = (stored.clone(), stored),
-            None => executor::sleep(self.retry_pause()).await,
+            None => self.pause().await,
         }
         loop {
+            let interval = self.interval();
+            if interval.is_zero() {
+                self.pause().await;
+                continue;
+            }
             // A start in the future shows that the clock has been set back.
             let now_s = executor::unix_time().seconds();
             if self.progress.next_region.is_none() && now_s.abs_diff(self.progress.started_at_s) >= interval.as_secs() {
@@ -92,12 +94,21 @@ impl Patrol<'_> {
                 self.visit(region, true).await;
             }
             self.save().await;
-            executor::sleep(self.retry_pause()).await;
+            self.pause().await;
         }
     }
 
+    fn interval(&self) -> Duration {
+        self.node.settings().shard.compare.interval
+    }
+
     fn retry_pause(&self) -> Duration {
-        self.node.config.shard.compare.interval.min(RETRY_PAUSE)
+        self.interval().min(RETRY_PAUSE)
+    }
+
+    /// Waits until the next retry, and while passes are disabled.
+    async fn pause(&self) {
+        pause(self.node, self.coordinator, |_| self.retry_pause()).await;
     }
 
     /// Regions that split off during the pass have higher ids, so it visits them too.
@@ -109,6 +120,9 @@ impl Patrol<'_> {
                 self.coordinator.compare_metrics.passes_total.update(|passes| passes + 1);
             }
             for region in regions {
+                if self.interval().is_zero() {
+                    return;
+                }
                 self.progress.next_region = Some(region + 1);
                 self.visit(region, false).await;
             }

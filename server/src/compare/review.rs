@@ -7,14 +7,16 @@ use base::keys::ends_before;
 use pd_client::Difference;
 
 use super::{CompareError, Comparer};
+use crate::Node;
 use crate::coordinator::Coordinator;
 use crate::coordinator::deadlock::leads_first_region;
 
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 
-/// Runs until the node stops. `interval` is that of the passes.
-pub(super) async fn run(coordinator: &Coordinator, comparer: &Comparer, interval: Duration) {
+/// Runs until the node stops.
+pub(super) async fn run(node: &Node, coordinator: &Coordinator, comparer: &Comparer) {
     loop {
+        let interval = node.settings().shard.compare.interval;
         executor::sleep(if interval.is_zero() { PERIOD_MAX } else { interval.min(PERIOD_MAX) }).await;
         if !leads_first_region(coordinator).await {
             continue;

@@ -31,7 +31,7 @@ pub(crate) async fn follow(node: Arc<Node>, coordinator: Rc<Coordinator>, mut cu
     node.verdict_reloads.get_or_init(|| sender);
     loop {
         let mut replies =
-            Vec::from_iter(executor::timeout(node.config.store_heartbeat, requests.recv()).await.ok().flatten());
+            Vec::from_iter(executor::timeout(node.settings().store_heartbeat, requests.recv()).await.ok().flatten());
         replies.extend(std::iter::from_fn(|| requests.try_recv()));
         match Box::pin(pd.poll_differences()).await {
             Ok(found) => {

@@ -85,6 +85,11 @@ impl Detector {
 }
 
 impl Detector {
+    /// Follows a change of the longest lock wait.
+    pub(crate) fn set_wait_max(&self, wait_max: Duration) {
+        self.graph.borrow_mut().set_ttl(wait_max + WAIT_MARGIN);
+    }
+
     /// Returns up to [`LISTED_MAX`] local waits, each with its duration so far.
     pub(crate) fn list(&self) -> Vec<(Wait, Duration)> {
         let now = executor::now();

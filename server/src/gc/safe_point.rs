@@ -18,6 +18,7 @@ use super::clearing::clear;
 use super::review::Review;
 use crate::Node;
 use crate::coordinator::Coordinator;
+use crate::coordinator::pause::pause;
 
 /// How often a resolver rewrites the record, and after what silence another node takes over.
 const CLAIM_RENEWAL: Duration = Duration::from_secs(2);
@@ -49,7 +50,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         }
         // Add jitter, so that nodes that started together do not poll and run GC at the same time.
         let percent = executor::with_rng(|rng| rng.range(80, 121));
-        executor::sleep(node.config.shard.gc.poll_interval * percent as u32 / 100).await;
+        pause(&node, &coordinator, |settings| settings.shard.gc.poll_interval * percent as u32 / 100).await;
     }
 }
 
@@ -121,7 +122,7 @@ impl Watcher<'_> {
         let pause = match record.resolver {
             Some(other) if other != store => CLAIM_TIMEOUT,
             None if attempts > 0 => {
-                self.node.config.shard.gc.poll_interval * (1_u32 << attempts.min(DOUBLINGS_MAX)) / 2
+                self.node.settings().shard.gc.poll_interval * (1_u32 << attempts.min(DOUBLINGS_MAX)) / 2
             }
             _ => Duration::ZERO,
         };

@@ -21,14 +21,20 @@ const STOPPED: &str = "true";
 
 /// Call it before any shard starts.
 pub(crate) async fn load(node: &Node, resources: &NodeResources) {
-    let Some(source) = &node.config.source else { return };
+    if node.config.source.is_none() {
+        return;
+    }
     let is_stopped = state_file::load(&node.config.data_dir.join(FILE)).await;
     resources.gc_stops.store(is_stopped.is_some().into(), SeqCst);
     if is_stopped == Some(true) {
         tracing::warn!("GC stays stopped until {KEY} is set to a positive value at run time");
-        source.update(&[(KEY.to_owned(), (-1).into())].into_iter().collect()).expect("the value is valid");
     }
-    resources.set_gc_ratio(source.gc_ratio());
+    resources.set_gc_ratio(if is_stopped == Some(true) { -1.0 } else { node.settings().gc_ratio });
+}
+
+/// Returns whether the file records a stop.
+pub(crate) async fn is_stop_recorded(node: &Node) -> bool {
+    state_file::load(&node.config.data_dir.join(FILE)).await == Some(true)
 }
 
 /// Applies the current value. Returns whether it is recorded.

@@ -41,7 +41,7 @@ pub(super) async fn run(run: &Run<'_>) {
     let (keys, writer) = run.retry(Activity::Flush, async || prepare(run).await).await;
     let recorder = Recorder::start(
         run.host,
-        &run.node.config.service,
+        &run.node.settings().service,
         &run.ranges(),
         run.current().checkpoint,
         run.task.is_native(),
@@ -51,6 +51,7 @@ pub(super) async fn run(run: &Run<'_>) {
     let observe = async {
         loop {
             recorder.set_global_checkpoint(run.current().checkpoint);
+            recorder.limit_scans(&run.node.settings().service.log_backup);
             run.set_failure(Activity::Scan, recorder.failure());
             run.coordinator.log_task.metrics.buffered_bytes.set(recorder.unstored_bytes());
             executor::sleep(TICK).await;

@@ -32,7 +32,7 @@ async fn hold_gc(run: &Run<'_>) {
             Ok(run.client.pd.hold_gc_for_log(&run.current(), run.is_api_v2(), true).await?)
         })
         .await;
-        executor::sleep(run.node.config.shard.gc.poll_interval.clamp(TICK, 60 * TICK)).await;
+        executor::sleep(run.node.settings().shard.gc.poll_interval.clamp(TICK, 60 * TICK)).await;
     }
 }
 

@@ -81,7 +81,7 @@ impl<'a> Run<'a> {
 
     pub(super) fn flush_interval(&self) -> Duration {
         // As in TiKV, a flush of br's task is due before its maximum interval.
-        let longest = self.node.services.log_flush_interval.get();
+        let longest = self.node.settings().service.log_backup.flush_interval;
         self.task.flush_interval.unwrap_or(longest * 4 / 5)
     }
 

@@ -34,7 +34,7 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
             let outcome = Box::pin(pd.post_conditions(host.node.store.0, conditions.clone())).await;
             (posted, renew_at) = (outcome.is_ok().then_some(conditions), executor::now() + Notice::LIFETIME / 4);
         }
-        executor::sleep(if is_healthy { node.config.store_heartbeat } else { RECHECK_INTERVAL }).await;
+        executor::sleep(if is_healthy { node.settings().store_heartbeat } else { RECHECK_INTERVAL }).await;
     }
 }
 

@@ -13,6 +13,7 @@ use shard::{CoreHost, DiskUsage, ShardMessage};
 use crate::Node;
 use crate::coordinator::Coordinator;
 use crate::coordinator::metrics::Space;
+use crate::coordinator::pause::pause;
 use crate::coordinator::region_reports::request_reports;
 use crate::error::{NodeError, pd_error};
 use crate::node::stop_removed;
@@ -92,15 +93,15 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
         }
         futures_util::select_biased! {
             () = coordinator.wake_store_heartbeat.notified().fuse() => {}
-            () = executor::sleep(node.config.store_heartbeat).fuse() => {}
+            () = executor::sleep(node.settings().store_heartbeat).fuse() => {}
         }
     }
 }
 
 /// Requests the periodic leader reports of all cores.
-pub(crate) async fn region_heartbeats(node: Arc<Node>, host: Rc<CoreHost>) {
+pub(crate) async fn region_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinator>, host: Rc<CoreHost>) {
     loop {
-        executor::sleep(node.config.region_heartbeat).await;
+        pause(&node, &coordinator, |settings| settings.region_heartbeat).await;
         for core in 0..host.node.mailboxes.len() {
             host.control(CoreId(core as u16), ShardMessage::ReportChanged);
         }

@@ -2,24 +2,26 @@
 //! choose stale read timestamps, and TiDB uses it to bound a flashback.
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
 
 use base::RegionId;
 use mvcc::txn::TimeStamp;
 use pd_client::{PdClient, PdClientError};
 use shard::{CoreHost, ResolvedTimestamps, TxnMessage};
 
+use crate::Node;
 use crate::coordinator::Coordinator;
+use crate::coordinator::pause::pause;
 
 /// The number of idle regions that a core resolves per round, on average. Each takes a few microseconds.
 const IDLE_REGIONS_PER_ROUND: usize = 20_000;
 
-/// Runs a round after each `pause`. Does nothing if `pause` is zero.
-pub(crate) async fn advance(coordinator: Rc<Coordinator>, pause: Duration) {
-    let (Ok(host), Ok(pd), false) = (coordinator.host(), coordinator.pd(), pause.is_zero()) else { return };
+/// Runs a round after each `resolved-ts.advance-ts-interval`. Does nothing while that is zero.
+pub(crate) async fn advance(node: Arc<Node>, coordinator: Rc<Coordinator>) {
+    let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let mut pacer = Pacer::default();
     loop {
-        executor::sleep(pause).await;
+        pause(&node, &coordinator, |settings| settings.shard.advance_ts_interval).await;
         let regions = coordinator.regions.map().routes().len();
         let result = if pacer.includes_idle(regions / host.node.mailboxes.len()) {
             resolve_all(&coordinator, &host, &pd).await

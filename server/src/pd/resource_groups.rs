@@ -16,7 +16,7 @@ pub(crate) async fn follow(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         if let Err(error) = fetch(&node, &coordinator).await {
             tracing::debug!(%error, "failed to fetch the default resource groups");
         }
-        executor::sleep(node.config.store_heartbeat).await;
+        executor::sleep(node.settings().store_heartbeat).await;
     }
 }
 

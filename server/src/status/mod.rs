@@ -1,8 +1,11 @@
 //! The status port: metrics, configuration and an HTML overview, served on core 0.
 
+mod compact;
+mod config;
 mod inputs;
 mod metrics;
 mod page;
+mod usage;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,8 +20,8 @@ use shard::{CoreHost, ShardDescription, ShardMessage, reply};
 use crate::config::ANNOUNCED_VERSION;
 use crate::coordinator::balance::{FailedMigration, drain_failures};
 use crate::coordinator::{Coordinator, Readiness};
-use crate::gc::switch;
-use crate::{ConfigSource, Node, NodeIdent};
+use crate::settings::Configurator;
+use crate::{Node, NodeIdent};
 use page::page;
 
 pub(crate) use metrics::core_metrics;
@@ -56,6 +59,7 @@ struct Status {
     node: Arc<Node>,
     host: Rc<CoreHost>,
     coordinator: Rc<Coordinator>,
+    configurator: Option<Rc<Configurator>>,
     ident: NodeIdent,
     /// The network metrics of the status port itself.
     port: Rc<NetMetrics>,
@@ -70,7 +74,8 @@ pub(crate) async fn serve(
 ) {
     let Ok(host) = coordinator.host() else { return };
     let metrics = Rc::new(NetMetrics::default());
-    let status = Rc::new(Status { node: node.clone(), host, coordinator, ident, port: metrics.clone() });
+    let configurator = Configurator::start(&node, &coordinator).await;
+    let status = Rc::new(Status { node: node.clone(), host, coordinator, configurator, ident, port: metrics.clone() });
     let status = net::guarded_http(auth::table::Port::Status, status);
     let router = Rc::new(net::Router::new());
     let server = Rc::new(net::Server::new(router, Some(status), node.config.server.clone(), metrics));
@@ -101,8 +106,16 @@ impl HttpHandler for Status {
 }
 
 async fn route(status: &Status, request: HttpRequest) -> HttpResponse {
-    if let Some(source) = status.node.config.source.as_deref().filter(|_| request.path == "/config") {
-        return status.config(source, &request).await;
+    if let Some(configurator) = &status.configurator
+        && let Some(response) = config::route(configurator, &request).await
+    {
+        return response;
+    }
+    if let Some(name) = diagnostics::profile::name(&request.path) {
+        return diagnostics::profile::handle(diagnostics::profile::Process::Node, name, request.clone()).await;
+    }
+    if (request.method.as_str(), request.path.as_str()) == ("POST", "/compact") {
+        return compact::post(&status.host, &request).await;
     }
     if request.method != "GET" {
         return HttpResponse::text(405, "only GET is supported\n");
@@ -113,6 +126,7 @@ async fn route(status: &Status, request: HttpRequest) -> HttpResponse {
         "/region" => status.region(&request.query).await,
         "/status" => HttpResponse::json(200, to_json(&status.report().await)),
         "/survey" => HttpResponse::json(200, to_json(&status.survey().await)),
+        "/usage" => HttpResponse::json(200, usage::report(&status.node.services.metering, status.ident.store_id).await),
         "/ready" => status.ready(),
         "/engine_type" => HttpResponse::text(200, "raft-kv"),
         "/" => HttpResponse::html(page(&status.report().await)),
@@ -169,39 +183,6 @@ impl Status {
             encryption: crate::encryption::report(&self.node, &self.host),
             shards,
             drain_failures: drain_failures(&self.coordinator),
-        }
-    }
-
-    /// Handles `/config`: `GET` shows the configuration, and `POST` sets the dotted keys of a JSON object.
-    async fn config(&self, source: &dyn ConfigSource, request: &HttpRequest) -> HttpResponse {
-        let update = async || {
-            if Query::parse(&request.query).is_set("persist") {
-                return Err("a change cannot be persisted; edit the configuration file instead".to_owned());
-            }
-            let changes = serde_json::from_slice(&request.body)
-                .map_err(|error| format!("the body is not a JSON object: {error}"))?;
-            let limits = source.update(&changes)?;
-            *self.node.disk_limits() = limits;
-            self.host.node.resources.set_pending_limits(source.pending_limits());
-            let services = &self.node.services;
-            services.latency_target.set(source.latency_target());
-            services.slow_request_threshold.set(source.slow_request_threshold());
-            services.cdc_interval.set(source.cdc_interval());
-            services.log_flush_interval.set(source.log_flush_interval());
-            if changes.contains_key(switch::KEY)
-                && !switch::apply(&self.node, &self.host, self.coordinator.pd().ok(), source.gc_ratio()).await
-            {
-                return Ok(HttpResponse::text(
-                    500,
-                    "the change applies, but could not be recorded for a restart and for the other nodes\n",
-                ));
-            }
-            Ok(HttpResponse::text(200, ""))
-        };
-        match request.method.as_str() {
-            "GET" => HttpResponse::json(200, source.document()),
-            "POST" => update().await.unwrap_or_else(|reason| HttpResponse::text(400, format!("{reason}\n"))),
-            _ => HttpResponse::text(405, "only GET and POST are supported\n"),
         }
     }
 

@@ -40,6 +40,7 @@ pub struct GcContext {
     limits: RwLock<Limits>,
     pauses: AtomicU32,
     is_stopped: AtomicBool,
+    is_disabled: AtomicBool,
     dropped: AtomicU64,
     deferred: AtomicU64,
     has_keys: AtomicBool,
@@ -125,6 +126,11 @@ impl GcContext {
         self.is_stopped.store(is_stopped, Ordering::Relaxed);
     }
 
+    /// Sets whether the compactions that start from now on drop records (`gc.enable-compaction-filter`).
+    pub fn enable_filters(&self, is_enabled: bool) {
+        self.is_disabled.store(!is_enabled, Ordering::Relaxed);
+    }
+
     /// Returns the number of records that compactions have dropped.
     pub fn dropped_total(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
@@ -160,7 +166,7 @@ impl GcContext {
 
     /// Creates the filter for a new compaction.
     pub fn filter(self: &Arc<GcContext>) -> WriteCompactionFilter {
-        let is_paused = || self.pauses.load(Ordering::SeqCst) > 0;
+        let is_paused = || self.pauses.load(Ordering::SeqCst) > 0 || self.is_disabled.load(Ordering::Relaxed);
         let safe_points = self.collectable().filter(|points| !is_paused() && points.highest() > 0);
         WriteCompactionFilter {
             gc: self.clone(),

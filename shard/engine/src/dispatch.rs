@@ -231,6 +231,13 @@ impl Engine {
         }
     }
 
+    /// Sets the number of threads for flushes and compactions, which all engines of the process share. Blocks.
+    pub fn set_background_jobs(&self, jobs: i32) {
+        if let Engine::Rocks(engine) = self {
+            engine.set_background_jobs(jobs);
+        }
+    }
+
     /// Returns the size on disk of each range of `cf`. Memtables are excluded: the shard tracks unflushed writes.
     pub fn approximate_bytes(&self, cf: Cf, ranges: &[(&[u8], &[u8])]) -> Vec<u64> {
         dispatch!(self, engine => engine.approximate_bytes(cf, ranges))

@@ -87,7 +87,7 @@ pub async fn split_hot_regions(host: Rc<CoreHost>) {
 
 /// Updates which regions are sampled. Returns the regions that are due for a split, with their split keys.
 fn run_round(shard: &Shard, elapsed: Duration) -> Vec<(Arc<metapb::Region>, Vec<Vec<u8>>)> {
-    let config = &shard.ctx.config.load_split;
+    let config = &shard.ctx.settings().load_split;
     let loads = shard.load.take_round(&shard.peers);
     let shard_units = loads.values().map(Load::units).sum();
     let (peers, mut hot_regions) = (shard.peers.borrow(), shard.load.hot_regions());

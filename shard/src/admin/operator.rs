@@ -154,7 +154,7 @@ async fn measure_middle(shard: &Shard, region: &Arc<metapb::Region>) -> Result<O
         return Err(OperatorError::Measuring(id));
     }
     let plan = RangePlan::begin_at(shard, id, Purpose::SizeScan).map_err(RegionError::from)?;
-    let (snapshot, config, region) = (plan.snapshot(shard), shard.ctx.config.clone(), region.clone());
+    let (snapshot, config, region) = (plan.snapshot(shard), (*shard.ctx.settings()).clone(), region.clone());
     let found =
         snapshot.read(move |snapshot| middle_key(snapshot, &region, &config)).await.map_err(RegionError::from)?;
     found.map_err(|why| OperatorError::Engine(id, why))

@@ -13,20 +13,23 @@ use crate::context::ShardEvent;
 use crate::peer::{Measured, PeerMeta, PeerState, Phase};
 use crate::raft::sst_bounds::aligns_splits;
 use crate::state::{Background, Purpose, RangePlan, Shard, StatsInput};
-use crate::types::{TaskError, add};
+use crate::types::{ShardConfig, TaskError, add};
 
 /// Delay before the periodic check retries a failed scan.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Starts a scan of a region that may have grown large enough to split. Call only between applies.
 pub(crate) fn measure_if_due(shard: &Rc<Shard>, peer: &mut PeerState) {
-    let (bytes, keys) = peer.activity.unmeasured;
-    let due = bytes >= shard.ctx.config.split_check_diff_bytes || keys >= (shard.ctx.config.region_max_keys / 8).max(1);
-    let large = peer.meta.approximate_bytes >= shard.ctx.config.region_max_bytes
-        || peer.meta.stats.write_records >= shard.ctx.config.region_max_keys;
-    if due && large && peer.phase == Phase::Serving {
+    let ((bytes, keys), config) = (peer.activity.unmeasured, shard.ctx.settings());
+    let due = bytes >= config.split_check_diff_bytes || keys >= (config.region_max_keys / 8).max(1);
+    if due && is_large(peer, &config) && peer.phase == Phase::Serving {
         start_measuring(shard, peer, oneshot::channel().0);
     }
+}
+
+/// Returns whether the estimates of a region have reached a limit at which it is split.
+pub(crate) fn is_large(peer: &PeerState, config: &ShardConfig) -> bool {
+    peer.meta.approximate_bytes >= config.region_max_bytes || peer.meta.stats.write_records >= config.region_max_keys
 }
 
 /// Asks the Raft loop to start a scan, unless one is running. The receiver gets the bytes read once the result is applied.
@@ -50,7 +53,8 @@ fn start_measuring(shard: &Rc<Shard>, peer: &mut PeerState, reply: oneshot::Send
     }
     let Ok(plan) = RangePlan::begin(shard, peer, Purpose::SizeScan) else { return };
     peer.activity.unmeasured = (0, 0);
-    let (shard, config, before) = (shard.clone(), shard.ctx.config.clone(), Box::new(peer.meta.clone()));
+    let config = ShardConfig::clone(&shard.ctx.settings());
+    let (shard, before) = (shard.clone(), Box::new(peer.meta.clone()));
     let (snapshot, ttl, region) = (plan.snapshot(&shard), shard.ctx.engine.ttl(), before.region.clone());
     executor::spawn_local(Class::Background, async move {
         let needs_files = aligns_splits(&config) && before.approximate_bytes >= config.region_max_bytes;

@@ -13,5 +13,6 @@ pub(crate) mod raft_loop;
 pub(crate) mod recovery;
 pub(crate) mod replay;
 pub(crate) mod retire;
+pub(crate) mod settings;
 pub(crate) mod spacing;
 mod sst_gate;

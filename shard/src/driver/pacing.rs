@@ -46,6 +46,13 @@ impl Pacer {
         Pacer { spacer: Spacer::new(spacing), ..Pacer::default() }
     }
 
+    /// Follows a change of the settings.
+    pub(crate) fn set_spacing(&mut self, spacing: RoundSpacing) {
+        if spacing.interval_max != self.spacer.interval_max() {
+            self.spacer = Spacer::new(spacing);
+        }
+    }
+
     /// Adds an entry with this many `writes` to the round. The first one after a log write starts a new round.
     pub(crate) fn on_proposed(&mut self, region: RegionId, index: u64, writes: u32, now: Instant) {
         if let Round::Proposed { writes: total, .. } = &mut self.round {

@@ -191,6 +191,7 @@ impl RaftLoop {
                 let writes = replies.count();
                 step_propose(shard, region, body, replies, ready);
                 if let Some(peer) = shard.peers.borrow().get(&region) {
+                    self.pacer.set_spacing(shard.ctx.settings().round_spacing);
                     self.pacer.on_proposed(region, peer.raft.last_index(), writes, executor::now());
                 }
             }

@@ -150,6 +150,7 @@ pub fn open<'a>(
             id,
             store,
             engine,
+            settings: Rc::new(config.clone()).into(),
             config,
             snap_dir,
             metrics,

@@ -26,7 +26,7 @@ impl Patrol {
 
     /// Returns the next region that may have any garbage, unless the pause after the last one is still running.
     pub(super) fn next_region(&mut self, shard: &Shard, safe_points: &SafePoints) -> Option<RegionId> {
-        let (now, config, peers) = (executor::now(), &shard.ctx.config, shard.peers.borrow());
+        let (now, config, peers) = (executor::now(), shard.ctx.settings(), shard.peers.borrow());
         if now < self.next_at {
             return None;
         }

@@ -104,7 +104,7 @@ impl GcWorker {
                 let bytes;
                 (due, bytes) = due_regions(&self.shard, &round).await;
                 let ctx = &self.shard.ctx;
-                backlog = ctx.config.gc.follows_backlog.then(|| ctx.resources.gc_backlog.add(bytes));
+                backlog = ctx.settings().gc.follows_backlog.then(|| ctx.resources.gc_backlog.add(bytes));
                 patrolled
             };
             if let Err(error) = result {

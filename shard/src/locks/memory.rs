@@ -65,7 +65,8 @@ pub fn keep_in_memory(
     context: &kvrpcpb::Context,
     changes: &[Modify],
 ) -> Result<bool, RegionError> {
-    let PessimisticConfig { pipelined, in_memory, region_bytes_max, node_bytes_max, .. } = shard.ctx.config.pessimistic;
+    let PessimisticConfig { pipelined, in_memory, region_bytes_max, node_bytes_max, .. } =
+        shard.ctx.settings().pessimistic;
     if !pipelined || !in_memory || changes.iter().any(|change| change.cf() != Cf::Lock) {
         return Ok(false);
     }

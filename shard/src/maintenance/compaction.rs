@@ -84,12 +84,17 @@ impl Maintenance {
 
     /// Runs until the shard closes.
     pub(crate) async fn run(self) {
-        let config = self.shard.ctx.config.maintenance;
-        let (mut next_check, mut sequence, mut checks_left) =
-            (executor::now() + config.period(), 0, CHECKS_AFTER_CHANGE);
+        let (mut checked_at, mut sequence, mut checks_left) = (executor::now(), 0, CHECKS_AFTER_CHANGE);
+        let mut settings = self.shard.ctx.settings();
         while !self.shard.run_state.is_closing() {
             self.measure_new_regions().await;
-            if executor::now() >= next_check {
+            let before = std::mem::replace(&mut settings, self.shard.ctx.settings());
+            if settings.region_max_bytes < before.region_max_bytes || settings.region_max_keys < before.region_max_keys
+            {
+                Box::pin(self.measure_large_regions()).await;
+            }
+            let config = settings.maintenance;
+            if executor::now() >= checked_at + config.period() {
                 self.measure_drifted_regions().await;
                 if std::mem::replace(&mut sequence, self.shard.ctx.engine.last_sequence()) != sequence {
                     checks_left = CHECKS_AFTER_CHANGE;
@@ -100,11 +105,22 @@ impl Maintenance {
                 // A flush may change the SSTs long after the last write, so keep checking while the memtables hold
                 // data.
                 checks_left = checks_left.max(u32::from(self.shard.ctx.engine.memtable_bytes() >= DEAD_BYTES_MIN));
-                next_check = executor::now() + config.period();
+                checked_at = executor::now();
             }
             futures_util::select_biased! {
                 () = self.shard.run_state.wait_for_wake(Background::Maintenance).fuse() => {}
-                () = executor::sleep_until(next_check).fuse() => {}
+                () = executor::sleep_until(checked_at + config.period()).fuse() => {}
+            }
+        }
+    }
+
+    /// Scans the regions that exceed a lowered limit, which would otherwise be split only after further writes.
+    async fn measure_large_regions(&self) {
+        let is_large = |peer: &PeerState| crate::admin::region_size::is_large(peer, &self.shard.ctx.settings());
+        for region in self.shard.region_ids() {
+            let is_due = self.shard.peers.borrow().get(&region).is_some_and(|peer| peer.is_leader() && is_large(peer));
+            if is_due && !self.shard.run_state.is_closing() {
+                self.measure_paced(region).await;
             }
         }
     }
@@ -131,7 +147,7 @@ impl Maintenance {
                 peer.meta.approximate_bytes = peer.meta.approximate_bytes.max(*bytes);
             }
         }
-        let until = executor::now() + self.shard.ctx.config.maintenance.period();
+        let until = executor::now() + self.shard.ctx.settings().maintenance.period();
         for (_, region) in regions {
             if executor::now() >= until {
                 return self.shard.run_state.wake(Background::Maintenance);
@@ -163,7 +179,7 @@ impl Maintenance {
             let is_due = self.shard.peers.borrow_mut().get_mut(&region).is_some_and(|peer| {
                 let (checks, stats) = (&mut peer.activity.checks, &mut peer.meta.stats);
                 if stats.expires_at.is_some_and(|at| at <= unix_seconds) && now >= checks.next_expiry_scan {
-                    checks.next_expiry_scan = now + self.shard.ctx.config.maintenance.ttl_interval;
+                    checks.next_expiry_scan = now + self.shard.ctx.settings().maintenance.ttl_interval;
                     return true;
                 }
                 let drift_bytes = stats.drift_bytes.saturating_add(deleted_bytes);
@@ -237,7 +253,7 @@ impl Maintenance {
             }
         }
         self.retries.borrow_mut().retain(|start, _| large.contains_key(start));
-        let (is_done, period) = (large.is_empty(), self.shard.ctx.config.maintenance.period());
+        let (is_done, period) = (large.is_empty(), self.shard.ctx.settings().maintenance.period());
         let (storage, until) = (&self.shard.ctx.resources.storage, executor::now() + period);
         for (start, candidate) in large {
             let (attempts, next) = self.retries.borrow().get(&start).copied().unwrap_or_default();

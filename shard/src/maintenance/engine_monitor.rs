@@ -18,7 +18,7 @@ const TOMBSTONES_MIN: u64 = 1024;
 
 /// Polls the engine until the shard closes.
 pub(crate) async fn watch_engine(shard: Rc<Shard>) {
-    let (storage, period) = (&shard.ctx.resources.storage, shard.ctx.config.maintenance.period());
+    let storage = &shard.ctx.resources.storage;
     let (mut file_bytes, mut next_flush) = (0, Instant::default());
     let (mut written_at, mut flushed_for_scans) = (executor::now(), 0);
     let lock_index = LockIndexLoader::new();
@@ -33,7 +33,7 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
         };
         // Flow control must not queue behind background work.
         let stats = executor::blocking(Class::Foreground, poll).await;
-        let now = executor::now();
+        let (now, period) = (executor::now(), shard.ctx.settings().maintenance.period());
         // On a full disk, throttling would refuse the deletes that let compactions run again.
         let cannot_compact = shard.repairs.has_corrupt_files() || shard.ctx.disk() > DiskUsage::Normal;
         let previous = shard.flow.update(&shard.ctx, &stats, cannot_compact);

@@ -23,15 +23,15 @@ const REQUESTED_PAUSE: Duration = Duration::from_secs(5);
 
 /// Runs until the shard closes. If periodic scrubbing is off, only errors trigger a pass.
 pub(crate) async fn run_scrub(shard: Rc<Shard>) {
-    let (config, reports) = (shard.ctx.config.maintenance, shard.ctx.engine.corruption());
-    let is_on = config.scrub_bytes_per_second > 0;
-    let (mut next_pass, mut next_requested) =
-        (executor::now() + config.scrub_interval.min(FIRST_PASS), executor::now());
+    let reports = shard.ctx.engine.corruption();
+    let (mut started_at, mut pause_max, mut next_requested) = (executor::now(), FIRST_PASS, executor::now());
     while !shard.run_state.is_closing() {
-        let now = executor::now();
-        if (is_on && now >= next_pass) || (now >= next_requested && reports.take_scrub_request()) {
-            next_pass = now + config.scrub_interval;
-            scrub_all(&shard).await;
+        let (now, config) = (executor::now(), shard.ctx.settings().maintenance);
+        let is_requested = now >= next_requested && reports.take_scrub_request();
+        let is_due = config.scrub_bytes_per_second > 0 && now.since(started_at) >= config.scrub_interval.min(pause_max);
+        if is_due || is_requested {
+            (started_at, pause_max) = (now, Duration::MAX);
+            scrub_all(&shard, is_requested).await;
             next_requested = executor::now() + REQUESTED_PAUSE;
         }
         let _ = executor::timeout(POLL, shard.run_state.wait_for_wake(Background::Scrub)).await;
@@ -47,7 +47,8 @@ fn pass_rate(config: &MaintenanceConfig, bytes: u64) -> u64 {
     }
 }
 
-async fn scrub_all(shard: &Shard) {
+/// A periodic pass ends early if the scrub is turned off.
+async fn scrub_all(shard: &Shard, is_requested: bool) {
     let engine = shard.ctx.engine.clone();
     let Ok(mut files) = executor::blocking(Class::Background, move || engine.sst_files()).await else { return };
     // Start at a random file, so that restarts favour none. The Raft CF goes first: recovery reads all of it.
@@ -55,15 +56,17 @@ async fn scrub_all(shard: &Shard) {
     let first = executor::with_rng(|rng| rng.below(files.len().max(1) as u64));
     files.rotate_left(first as usize);
     files.sort_by_key(|file| file.cf != Cf::Raft);
-    let rate = pass_rate(&shard.ctx.config.maintenance, files.iter().map(|file| file.bytes).sum());
-    let bandwidth = TokenBucket::new(rate, rate / 10);
+    let (bandwidth, pass_bytes) = (TokenBucket::unbounded(), files.iter().map(|file| file.bytes).sum());
     for file in files {
-        scrub_file(shard, file, &bandwidth).await;
+        if !is_requested && shard.ctx.settings().maintenance.scrub_bytes_per_second == 0 {
+            return;
+        }
+        scrub_file(shard, file, &bandwidth, pass_bytes).await;
     }
     add(&shard.ctx.metrics.scrub_passes_total, 1);
 }
 
-async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket) {
+async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket, pass_bytes: u64) {
     let (mut cursor, mut is_done) = (ScrubCursor::default(), false);
     while !is_done && !shard.run_state.is_closing() {
         let (engine, before) = (shard.ctx.engine.clone(), cursor.bytes);
@@ -71,6 +74,7 @@ async fn scrub_file(shard: &Shard, mut file: SstFile, bandwidth: &TokenBucket) {
         (is_done, file, cursor) = executor::blocking(Class::Background, work).await;
         add(&shard.ctx.metrics.scrubbed_bytes_total, cursor.bytes - before);
         let (now, bytes) = (executor::now(), cursor.bytes - before);
+        bandwidth.set_rate(pass_rate(&shard.ctx.settings().maintenance, pass_bytes));
         let wait = bandwidth.take(now, bytes).max(shard.ctx.resources.disk_budget.take(now, bytes));
         if !wait.is_zero() {
             let _ = executor::timeout(wait, shard.run_state.wait_for_wake(Background::Scrub)).await;

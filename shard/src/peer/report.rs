@@ -44,7 +44,7 @@ impl PeerState {
     /// only if it is too large for a merge.
     pub(crate) fn reported_bytes(&self, ctx: &ShardContext) -> u64 {
         let bytes = self.meta.approximate_bytes;
-        let is_known = self.meta.stats.measured_bytes.is_some() || bytes >= ctx.config.region_split_bytes / 4;
+        let is_known = self.meta.stats.measured_bytes.is_some() || bytes >= ctx.settings().region_split_bytes / 4;
         if is_known { bytes.max(1) } else { 0 }
     }
 

@@ -154,8 +154,8 @@ impl LogWriter {
     pub(crate) fn reserve_write(&self, ready: &ReadyBatch) -> Option<Instant> {
         let ctx = &self.shard.ctx;
         let is_small = (1..=SMALL_WRITE_BYTES).contains(&ready.entry_bytes());
-        let start =
-            is_small.then(|| ctx.resources.log_budget.reserve(executor::now(), ctx.config.log_writes_per_second))?;
+        let rate = ctx.settings().log_writes_per_second;
+        let start = is_small.then(|| ctx.resources.log_budget.reserve(executor::now(), rate))?;
         start.inspect(|_| add(&ctx.metrics.log_waits_total, 1))
     }
 

@@ -60,9 +60,10 @@ impl Writers {
     }
 
     pub(super) fn is_flush_due(self, shard: &Shard) -> bool {
-        let (Writers::One { region, bytes }, split) = (self, shard.ctx.config.region_split_bytes) else { return false };
-        let mark = split - split / 12;
-        aligns_splits(&shard.ctx.config) && bytes < mark && mark <= size_of(shard, region)
+        let Writers::One { region, bytes } = self else { return false };
+        let config = shard.ctx.settings();
+        let mark = config.region_split_bytes - config.region_split_bytes / 12;
+        aligns_splits(&config) && bytes < mark && mark <= size_of(shard, region)
     }
 }
 

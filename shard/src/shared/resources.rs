@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use arc_swap::ArcSwapOption;
 use base::TokenBucket;
 use engine::DiskBudget;
 
@@ -18,7 +17,6 @@ use crate::shared::region_directory::RegionDirectory;
 use crate::shared::removed_stores::RemovedStores;
 use crate::shared::version_gate::VersionGate;
 use crate::staging::{Downloads, ImportSwitches, Staging};
-use crate::types::PendingLimits;
 
 /// The gauges and rate limiters that all shards of a node share.
 pub struct NodeResources {
@@ -26,8 +24,6 @@ pub struct NodeResources {
     pub disk: DiskGauge,
     /// File sizes and throttling state.
     pub storage: StorageGauge,
-    /// Each shard's limits of the compaction debt, once they have replaced those of its configuration.
-    pub(crate) pending_limits: ArcSwapOption<PendingLimits>,
     /// The number of shards whose Raft log is stalled.
     pub stalls: AtomicUsize,
     /// Whether the Raft log is much slower than on most other stores.
@@ -104,7 +100,6 @@ impl NodeResources {
         Arc::new(NodeResources {
             disk,
             storage,
-            pending_limits: ArcSwapOption::empty(),
             stalls,
             is_log_slow: AtomicBool::new(false),
             disk_budget,
@@ -131,9 +126,10 @@ impl NodeResources {
         })
     }
 
-    /// Sets the limits of each shard's compaction debt. They apply from the shard's next poll of its engine.
-    pub fn set_pending_limits(&self, limits: PendingLimits) {
-        self.pending_limits.store(Some(Arc::new(limits)));
+    /// Sets the rate limit of GC, and that of size scans.
+    pub fn set_gc_rate(&self, bytes_per_second: u64) {
+        self.gc_io.set_rate(bytes_per_second);
+        self.size_scan_io.set_rate(bytes_per_second);
     }
 
     /// Sets `gc.ratio-threshold`.

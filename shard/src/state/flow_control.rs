@@ -7,7 +7,6 @@ use base::{Instant, RegionId};
 use engine::EngineStats;
 
 use crate::context::ShardContext;
-use crate::shared::NodeResources;
 use crate::state::inbox::Inbox;
 use crate::types::{MaintenanceConfig, PendingLimits, RegionError, add};
 
@@ -29,8 +28,6 @@ const L0_COMPACTION_FILES: u64 = 4;
 #[derive(Default)]
 pub(crate) struct FlowControl {
     stats: RefCell<EngineStats>,
-    /// The limits that applied to `stats`.
-    pending_limits: Cell<PendingLimits>,
     pressure: Cell<u64>,
     has_corrupt_files: Cell<bool>,
     /// The earliest start of the next throttled write.
@@ -55,9 +52,7 @@ impl FlowControl {
     /// Sets the pressure from new statistics, and returns the previous ones.
     pub(crate) fn update(&self, ctx: &ShardContext, stats: &EngineStats, has_corrupt_files: bool) -> EngineStats {
         self.has_corrupt_files.set(has_corrupt_files);
-        let config = with_changes(ctx.config.maintenance, &ctx.resources);
-        self.pending_limits.set(config.pending_limits);
-        let pressure = pressure(stats, &config);
+        let pressure = pressure(stats, &ctx.settings().maintenance);
         let was_throttled = self.pressure.replace(pressure) > 0;
         ctx.resources.storage.update_throttled(was_throttled, pressure > 0);
         // Slower writes do not help compactions that cannot run.
@@ -82,10 +77,10 @@ impl FlowControl {
 
     /// Returns how close flushes and compactions are to throttling writes, in percent.
     pub(crate) fn debt_percent(&self, ctx: &ShardContext, inbox: &Inbox) -> u32 {
-        let (stats, config) = (self.stats.borrow(), &ctx.config.maintenance);
+        let (stats, config) = (self.stats.borrow(), ctx.settings().maintenance);
         let [depth, threshold] =
             [stats.l0_depth, config.l0_files_threshold].map(|files| files.saturating_sub(L0_COMPACTION_FILES));
-        let pending = stats.pending_compaction_bytes / (self.pending_limits.get().soft_bytes / 100).max(1);
+        let pending = stats.pending_compaction_bytes / (config.pending_limits.soft_bytes / 100).max(1);
         if self.is_flush_behind(ctx, inbox) { 100 } else { pending.max(depth * 100 / threshold.max(1)).min(100) as u32 }
     }
 
@@ -126,12 +121,6 @@ impl FlowControl {
     }
 }
 
-/// Returns `config` with the limits that were set at run time.
-fn with_changes(config: MaintenanceConfig, resources: &NodeResources) -> MaintenanceConfig {
-    let changed = resources.pending_limits.load().as_deref().copied();
-    MaintenanceConfig { pending_limits: changed.unwrap_or(config.pending_limits), ..config }
-}
-
 /// Returns the position of the compaction debt between the soft and the hard limit, in thousandths.
 fn pressure(stats: &EngineStats, config: &MaintenanceConfig) -> u64 {
     let between = |value: u64, soft: u64, hard: u64| {
@@ -166,16 +155,5 @@ mod tests {
         assert_eq!(found.each_ref().map(|stats| pressure(stats, &config)), [0, 25, 500, 500, 1000, 1000]);
         assert_eq!(pressure(&found[4], &MaintenanceConfig { flow_control: false, ..config }), 0);
         assert_eq!([500, 999].map(bytes_per_second), [32 << 20, RATES.1]);
-    }
-
-    #[test]
-    fn limits_that_are_set_at_run_time_replace_the_configured_ones() {
-        let unlimited = base::TokenBucket::unbounded;
-        let resources = NodeResources::new(unlimited(), unlimited(), Default::default());
-        let stats = EngineStats { pending_compaction_bytes: 3 << 39, ..Default::default() };
-        let current = || pressure(&stats, &with_changes(MaintenanceConfig::default(), &resources));
-        assert_eq!(current(), PRESSURE_MAX);
-        resources.set_pending_limits(PendingLimits { soft_bytes: 1 << 40, hard_bytes: 2 << 40 });
-        assert_eq!(current(), PRESSURE_MAX / 2);
     }
 }

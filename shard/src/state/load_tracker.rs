@@ -61,7 +61,7 @@ impl HotRegion {
     pub(crate) fn finish_round(&mut self, rounds_max: u64) {
         self.rounds.push_back(std::mem::take(&mut self.current));
         self.offered = 0;
-        if self.rounds.len() as u64 > rounds_max {
+        while self.rounds.len() as u64 > rounds_max {
             self.rounds.pop_front();
         }
     }

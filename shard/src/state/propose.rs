@@ -135,7 +135,7 @@ fn propose_write(
         shard.check_write(term, peer, context)?;
         last_flashback_ts.map_or(Ok(()), |seen| shard.check_no_flashback_since(region, seen))?;
         if peer.activity.load.count_write(has_read) {
-            shard.load.sample_write(region, shard.ctx.config.load_split.sample_num, ops);
+            shard.load.sample_write(region, shard.ctx.settings().load_split.sample_num, ops);
         }
         encode(peer)?
     };

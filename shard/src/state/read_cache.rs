@@ -79,6 +79,11 @@ impl ReadCache {
         self.rows.borrow_mut().invalidate_all();
     }
 
+    /// Empties the row cache and sets its capacity. Returns the old rows in parts that are quick to drop.
+    pub(crate) fn resize_rows(&self, ctx: &ShardContext, bytes_max: u64) -> Vec<impl Sized + use<>> {
+        self.rows.borrow_mut().resize(bytes_max, ctx.seed)
+    }
+
     pub(crate) fn rows(&self) -> Ref<'_, RowCache> {
         self.rows.borrow()
     }

@@ -53,6 +53,11 @@ impl RowCache {
         RowCache { cache, recent: RecentReads::default(), sequence: 0, generation: 0, versioned_raw_keys }
     }
 
+    /// Starts over with a table of about `bytes_max`, because a row's place depends on the size. Returns the old parts.
+    pub(crate) fn resize(&mut self, bytes_max: u64, seed: u64) -> Vec<impl Sized + use<>> {
+        std::mem::replace(&mut self.cache, RowTable::new(bytes_max, seed)).into_parts()
+    }
+
     /// Returns the memory in use, including invalidated rows.
     pub(crate) fn bytes(&self) -> u64 {
         self.cache.bytes()

@@ -47,6 +47,10 @@ impl RowTable {
         RowTable { parts: (0..count).map(part).collect(), bytes: 0, capacity }
     }
 
+    pub(super) fn into_parts(self) -> Vec<impl Sized> {
+        self.parts
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -169,7 +169,7 @@ impl Shard {
     pub fn sample_read(&self, region: RegionId, start: &[u8], end: Option<&[u8]>) {
         let range = |end: &[u8]| Sample { start: start.to_vec(), end: end.to_vec() };
         let sample = || end.map_or_else(|| Sample::of_key(start), range);
-        self.load.sample(region, self.ctx.config.load_split.sample_num, sample);
+        self.load.sample(region, self.ctx.settings().load_split.sample_num, sample);
     }
 
     /// Returns the applied index that an engine snapshot reflects, for callers outside the Raft loop. `peer.meta` is

@@ -206,7 +206,7 @@ pub struct MaintenanceConfig {
     /// Level-0 files from which writes are slowed (`storage.flow-control.l0-files-threshold`).
     #[default(20)]
     pub l0_files_threshold: u64,
-    /// The limits of the compaction debt at start-up.
+    /// The limits of the compaction debt.
     pub pending_limits: PendingLimits,
 }
 

@@ -95,7 +95,7 @@ impl Endpoint {
         let call = Call { service: &self.service, workers: &self.workers, job, responses, reported_at };
         let regions = regions::list(&self.service.host, &call.job).await?;
         let copies = stream::iter(regions::parts(&regions, &call.job.ranges)).map(|part| range::copy(&call, part));
-        let mut copies = copies.buffer_unordered(self.workers.config.threads);
+        let mut copies = copies.buffer_unordered(self.workers.permits.permits());
         while let Some(result) = copies.next().await {
             result?;
         }

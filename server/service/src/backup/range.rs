@@ -45,7 +45,7 @@ pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError>
 
 async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
     let Some((plan, read, mut range)) = regions::snapshot(call.service, &call.job, part).await? else { return Ok(()) };
-    let mut scanner = Scanner::open(&call.job, plan, &read, &range, call.workers.config.piece_bytes).await?;
+    let mut scanner = Scanner::open(&call.job, plan, &read, &range, call.workers.piece_bytes()).await?;
     let mut upload = PieceUpload::new(call, &read.region, range.clone());
     let limit = call.service.background_limit(&call.job.context);
     let mut batch;

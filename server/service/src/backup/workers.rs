@@ -10,7 +10,7 @@ use crate::config::BackupConfig;
 
 /// Admits at most `backup.num-threads` ranges at a time, from the requests of all cores, in the order of their arrival.
 pub struct BackupWorkers {
-    pub(super) config: BackupConfig,
+    piece_bytes: AtomicU64,
     /// The rate limit of the requests that have none.
     pub(super) default_rate: TokenBucket,
     pub(super) permits: Arc<Semaphore>,
@@ -20,10 +20,20 @@ pub struct BackupWorkers {
 impl BackupWorkers {
     /// Creates the workers of a node.
     pub fn new(config: BackupConfig) -> Arc<BackupWorkers> {
-        let config = BackupConfig { threads: config.threads.max(1), ..config };
-        let permits = Semaphore::new(config.threads);
+        let (piece_bytes, permits) = (config.piece_bytes.into(), Semaphore::new(config.threads.max(1)));
         let default_rate = bucket(config.default_bytes_per_second);
-        Arc::new(BackupWorkers { config, default_rate, permits, last_file_ms: AtomicU64::new(0) })
+        Arc::new(BackupWorkers { piece_bytes, default_rate, permits, last_file_ms: AtomicU64::new(0) })
+    }
+
+    /// Replaces the limits. A running request never copies more ranges at a time than it could at its start.
+    pub fn change(&self, config: BackupConfig) {
+        self.piece_bytes.store(config.piece_bytes, Ordering::Relaxed);
+        self.permits.resize(config.threads.max(1));
+        self.default_rate.set_rate(config.default_bytes_per_second);
+    }
+
+    pub(super) fn piece_bytes(&self) -> u64 {
+        self.piece_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the time for a file's name: the Unix time in milliseconds, raised so that no two pieces share one.
@@ -46,5 +56,15 @@ mod tests {
     fn file_times_are_unique() {
         let workers = BackupWorkers::new(BackupConfig::default());
         assert_eq!([7, 7, 5, 20].map(|now_ms| workers.file_time_ms(now_ms)), [7, 8, 9, 20]);
+    }
+
+    #[test]
+    fn a_change_admits_further_ranges() {
+        use futures_util::FutureExt as _;
+        let workers = BackupWorkers::new(BackupConfig::default());
+        let admitted = || [(); 4].map(|()| workers.permits.acquire().now_or_never()).iter().flatten().count();
+        assert_eq!(admitted(), 1);
+        workers.change(BackupConfig { threads: 3, ..BackupConfig::default() });
+        assert_eq!(admitted(), 3);
     }
 }

@@ -65,6 +65,12 @@ impl CdcLimits {
         })
     }
 
+    /// Sets how many scans run at a time, and their rate in bytes per second.
+    pub fn limit_scans(&self, scans: usize, bytes_per_second: u64) {
+        self.scans.resize(scans);
+        self.scan_rate.set_rate(bytes_per_second);
+    }
+
     /// Returns the highest lag, and the number of subscriptions that have failed, since the last call.
     pub fn take_lag_and_failures(&self) -> (Duration, u64) {
         (Duration::from_secs(self.lag_seconds.swap(0, Ordering::Relaxed)), self.failures.swap(0, Ordering::Relaxed))

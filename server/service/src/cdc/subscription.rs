@@ -93,7 +93,9 @@ impl<'a> Subscription<'a> {
         let subscriber = &registration.subscriber;
         let (checkpoint, budget) = (registration.checkpoint, subscriber.budget());
         let is_recent = checkpoint.millis() + RECENT_MS > executor::unix_time().millis();
-        let _place = if is_recent { &budget.recent_scans } else { &budget.old_scans }.acquire().await;
+        let places = if is_recent { &budget.recent_scans } else { &budget.old_scans };
+        places.resize(endpoint.limits.scans.permits());
+        let _place = places.acquire().await;
         wait_for_room(&**subscriber, || subscriber.check()).await?;
         if registration.selection.is_raw && !endpoint.service.causal_ts.is_above(registration.checkpoint.0) {
             // An old batch would put the next writes below the checkpoint.

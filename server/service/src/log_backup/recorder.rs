@@ -101,6 +101,11 @@ fn clamp(range: &Selection, start: &Bytes, end: &Bytes) -> Option<Selection> {
 }
 
 impl Recorder {
+    /// Applies the current limits of incremental scans.
+    pub fn limit_scans(&self, config: &LogBackupConfig) {
+        self.limits.limit_scans(config.scans, config.scan_bytes_per_second);
+    }
+
     /// Has all cores record the commits in encoded `ranges` after `checkpoint`.
     pub fn start(
         host: &CoreHost,

@@ -2,7 +2,9 @@
 
 mod background_limit;
 mod background_limits;
+pub(crate) mod metering;
 mod overload;
+pub(crate) mod usage;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,7 +13,9 @@ use std::time::Duration;
 use crate::config::ServiceConfig;
 pub use background_limit::BackgroundLimit;
 pub use background_limits::BackgroundLimits;
+pub use metering::Metering;
 pub use overload::OverloadGauge;
+pub use usage::{Label, Usage};
 
 /// A node's gauges and limits for requests, and the settings that can change at run time.
 pub struct ServiceResources {
@@ -21,12 +25,12 @@ pub struct ServiceResources {
     pub slow_request_threshold: OnlineDuration,
     /// `cdc.min-ts-interval`.
     pub cdc_interval: OnlineDuration,
-    /// `log-backup.max-flush-interval`.
-    pub log_flush_interval: OnlineDuration,
     /// The load of the cores.
     pub overload: OverloadGauge,
     /// The CPU limits for TiDB's background tasks.
     pub background: Arc<BackgroundLimits>,
+    /// Who uses the node.
+    pub metering: Arc<Metering>,
     /// Whether a core holds a response that is too large for its quota.
     pub(crate) has_oversize_response: AtomicBool,
 }
@@ -38,11 +42,18 @@ impl ServiceResources {
             latency_target: OnlineDuration::new(config.latency_target),
             slow_request_threshold: OnlineDuration::new(config.slow_request_threshold),
             cdc_interval: OnlineDuration::new(config.cdc.interval),
-            log_flush_interval: OnlineDuration::new(config.log_backup.flush_interval),
             overload: OverloadGauge::default(),
             background: Arc::default(),
+            metering: Arc::default(),
             has_oversize_response: AtomicBool::new(false),
         })
+    }
+
+    /// Applies the settings of `config` that requests read on all cores.
+    pub fn change(&self, config: &ServiceConfig) {
+        self.latency_target.set(config.latency_target);
+        self.slow_request_threshold.set(config.slow_request_threshold);
+        self.cdc_interval.set(config.cdc.interval);
     }
 }
 

@@ -45,7 +45,7 @@ impl Request {
         let start_ts = TimeStamp(message.start_version);
         // Without the shard, the request fails before it can wait.
         let shard = self.service.host.local(RegionId(context.region_id));
-        let wait_max = shard.map_or(Duration::ZERO, |shard| shard.ctx.config.pessimistic.wait_max);
+        let wait_max = shard.map_or(Duration::ZERO, |shard| shard.ctx.settings().pessimistic.wait_max);
         let until = wait_until(message.wait_timeout, wait_max, self.deadline);
         // The handle of the last wait lives until the next attempt has ended.
         let mut turn = None;

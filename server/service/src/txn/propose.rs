@@ -85,7 +85,9 @@ impl Request {
             retry,
             ..Default::default()
         };
+        let written = self.account.measure_write(&changes);
         let writing = shard::start_write(&shard, context, changes, options).await?;
+        self.account.charge_write(written);
         drop(pass);
         let replaced =
             if shard.ctx.config.is_injected(InjectedBug::ReplacedMemoryLockNotRemoved) { Vec::new() } else { replaced };
@@ -101,7 +103,7 @@ impl Request {
             latch_guard.release().await;
             done
         };
-        if !is_pipelined || !shard.ctx.config.pessimistic.pipelined {
+        if !is_pipelined || !shard.ctx.settings().pessimistic.pipelined {
             self.tracker.record_write(&completion.await?);
             return Ok(());
         }

@@ -12,6 +12,7 @@ mod file_checksum;
 mod file_system;
 mod flush;
 mod full_disk;
+mod limits;
 mod link;
 mod lookup;
 mod manifest;
@@ -112,8 +113,10 @@ impl RocksEngine {
     /// Opens or creates the database in the directory `path`. Blocks.
     pub fn open(path: &Path, cache: &BlockCache, options: &RocksOptions) -> Result<RocksEngine, EngineError> {
         let gc = Arc::new(GcContext::new(open::horizons(path, &options.encryption)?));
+        gc.enable_filters(options.enable_compaction_filter);
         let opener = Opener {
             options: options.clone(),
+            background_jobs: options.background_jobs.into(),
             cache: cache.clone(),
             gc,
             corruption: Arc::default(),

@@ -9,6 +9,7 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 
 use encryption::{DecryptError, Encryption};
 use rocksdb::{DB, ErrorKind};
@@ -25,6 +26,8 @@ const HORIZONS_FILE: &str = "gc-horizons";
 /// The state that all instances of one engine share.
 pub(super) struct Opener {
     pub(super) options: RocksOptions,
+    /// Replaces the number in `options`, because it can change.
+    pub(super) background_jobs: AtomicI32,
     pub(super) cache: BlockCache,
     pub(super) gc: Arc<GcContext>,
     pub(super) corruption: Arc<CorruptionReports>,
@@ -40,6 +43,7 @@ impl Opener {
         let lookup = Lookup::default();
         let attempt = |is_strict: bool| {
             let mut db_options = options::db_options(&self.options)?;
+            db_options.set_max_background_jobs(self.background_jobs.load(Ordering::Relaxed));
             db_options.set_paranoid_checks(is_strict);
             ffi::survive_corrupt_compactions(&mut db_options, &self.corruption);
             super::file_checksum::install(&mut db_options);

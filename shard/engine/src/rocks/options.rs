@@ -2,6 +2,7 @@
 
 use std::ffi::CStr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use encryption::Encryption;
 use rocksdb::compaction_filter::CompactionFilter;
@@ -25,7 +26,7 @@ use mvcc::txn::key::TS_BYTES;
 #[derive(Clone)]
 pub struct BlockCache {
     pub(super) cache: Cache,
-    capacity_bytes: usize,
+    pub(super) capacity_bytes: Arc<AtomicUsize>,
 }
 
 impl BlockCache {
@@ -34,12 +35,13 @@ impl BlockCache {
     /// It is a HyperClockCache, whose lookups are lock-free; the cores would contend on the LRU cache's shard locks. No
     /// entry size is estimated, so its table grows by `mmap` as needed.
     pub fn new(capacity_bytes: usize) -> BlockCache {
-        BlockCache { cache: Cache::new_hyper_clock_cache(capacity_bytes, 0), capacity_bytes }
+        let cache = Cache::new_hyper_clock_cache(capacity_bytes, 0);
+        BlockCache { cache, capacity_bytes: Arc::new(capacity_bytes.into()) }
     }
 
     /// Returns the configured capacity.
     pub fn capacity_bytes(&self) -> usize {
-        self.capacity_bytes
+        self.capacity_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the current usage.
@@ -111,7 +113,6 @@ pub(super) fn db_options(options: &RocksOptions) -> Result<Options, Error> {
     db.set_allow_concurrent_memtable_write(false);
     // With one writer, spinning for a write group is useless.
     db.set_enable_write_thread_adaptive_yield(false);
-    db.set_max_background_jobs(options.background_jobs);
     // A long compaction may use two threads.
     db.set_max_subcompactions(2);
     // Incremental writeback keeps the Raft log's syncs on the same disk from waiting behind a whole SST. They
@@ -227,8 +228,8 @@ fn cf_options(
         cf_opts.set_prefix_extractor(without_timestamp());
     }
     let ttl = options.ttl.clone().filter(|ttl| cf == Cf::Default && ttl.is_needed());
-    let gc = (cf == Cf::Write && options.enable_compaction_filter).then(|| gc.clone());
-    if ttl.is_none() && gc.is_none() {
+    let gc = (cf == Cf::Write).then(|| gc.clone());
+    if ttl.is_none() && !(gc.is_some() && options.enable_compaction_filter) {
         // With a compaction filter set, RocksDB would otherwise rewrite all SSTs every 30 days.
         cf_opts.set_periodic_compaction_seconds(0);
     }

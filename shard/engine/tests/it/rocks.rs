@@ -571,6 +571,9 @@ fn gc_compaction_filter_can_be_disabled() {
     engine.flush().expect("flushed");
     engine.compact(Cf::Write, b"", b"").expect("compacted");
     assert_eq!(committed(&engine, "k"), [20, 10]);
+    engine.gc_context().enable_filters(true);
+    engine.compact(Cf::Write, b"", b"").expect("compacted");
+    assert_eq!(committed(&engine, "k"), [20]);
     engine.close().expect("closed");
 }
 

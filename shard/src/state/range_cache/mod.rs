@@ -123,6 +123,14 @@ impl RangeCache {
         }
     }
 
+    /// Sets the limit. Above it all runs are dropped, since evicting a part would leave the allocator's pages in use.
+    pub(crate) fn resize(&mut self, bytes_max: u64) {
+        (self.config.bytes_max, self.full_until) = (bytes_max, 0);
+        if self.bytes > bytes_max {
+            self.drop_range(b"", b"");
+        }
+    }
+
     /// Returns the memory of the runs.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

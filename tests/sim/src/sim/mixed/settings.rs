@@ -12,7 +12,7 @@ use crate::sim::{Cluster, Feature, Plan, node_config};
 /// So much of a simulated disk that no reserve file, which would take real memory, fits beside it.
 pub(super) const RESERVE_BYTES: u64 = 85 << 30;
 
-fn pick<T: Copy, const N: usize>(prng: &mut Prng, choices: [T; N]) -> T {
+pub(super) fn pick<T: Copy, const N: usize>(prng: &mut Prng, choices: [T; N]) -> T {
     choices[prng.below(N as u64) as usize]
 }
 

@@ -1,0 +1,1 @@
+"""The return of memory after a change of the block cache, as a benchmark."""
