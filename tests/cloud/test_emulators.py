@@ -122,8 +122,9 @@ def refusals(cluster, key, url):
 
 def test_a_missing_bucket_is_named(cluster, storage, key, folder):
     messages = refusals(cluster, key, storage.url("any", bucket="absent"))
-    for message in messages:
-        assert "://absent/any" in message and "has no backupmeta" not in message
+    assert all("://absent/any" in message for message in messages), messages
+    backup, _, log, _ = messages
+    assert "NotFound" in backup and "NotFound" in log
     assert_no_secrets(storage, folder, *messages)
 
 
@@ -147,7 +148,7 @@ def test_gcs_refuses_bad_credentials(cluster, gcs, key, folder):
     files = {
         "invalid_grant": gcs.credentials_file("unknown"),
         "key": gcs.credentials_file("damaged", private_key="damaged"),
-        "absent.json": str(folder / "absent.json"),
+        "No such file": str(folder / "absent.json"),
     }
     for cause, path in files.items():
         messages = refusals(cluster, key, gcs.url("denied", credentials_file=path))
