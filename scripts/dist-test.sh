@@ -50,6 +50,19 @@ check_cluster() {
   [ "$("$work/client")" = "hello from a core of its own" ] || fail "the client has not read its value"
   wait_for "a healthy cluster" basalt ctl health
   wait_for "the console" curl --disable --fail --silent --noproxy '*' http://127.0.0.1:2379/console/main.js
+  [ ! -x "$work/pprof" ] || wait_for "Basalt's functions in a profile" check_profile
+}
+
+# The binary must have kept its symbols and unwind tables.
+check_profile() {
+  local reader status
+  status=$(basalt ctl stores | awk 'NR == 2 { print $3 }')
+  PPROF_TMPDIR=$work "$work/pprof" -top -nodefraction=0 "http://$status/debug/pprof/profile?seconds=2&frequency=999" >"$work/profile.log" &
+  reader=$!
+  while kill -0 "$reader" 2>/dev/null; do
+    basalt ctl put probe 1 || return
+  done
+  wait "$reader" && grep -qE '(shard|service|net)::' "$work/profile.log"
 }
 
 run_units() {
@@ -134,6 +147,12 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cp -r "$BASALT_TARGET_DIR/dist/"* scripts/dist-test.sh "$work"
 cp "$BASALT_TARGET_DIR/release/examples/first_session" "$work/client"
+# Go builds the program of `go tool pprof` into its cache, which the namespaces may hide.
+if command -v go >/dev/null; then
+  go build -o "$work/pprof" cmd/pprof
+else
+  echo "SKIPPED: the CPU profiles, since Go is not installed"
+fi
 products=(package tarball cargo)
 if [ "${BASALT_GLIBC:-oldest}" != system ]; then
   toolchain=$(portable_toolchain)

@@ -46,6 +46,7 @@ pub use guarded_http::guarded_http;
 pub use health::{Health, Serving};
 pub use memory::SMALL_WINDOW;
 pub use metrics::NetMetrics;
+pub use server::departure::Departure;
 pub use server::plain::{HttpHandler, HttpRequest, HttpResponse};
 pub use server::{Router, Server, call_arrival};
 pub use tls::{CertificateInfo, Expiry, Reload, ReloadCounts, TLS_RELOAD_METRICS, Tls, TlsConfig, TlsError};

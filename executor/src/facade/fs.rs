@@ -181,12 +181,9 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 fn allocate_file(path: &Path, len_bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).create_new(true).open(path)?;
-    let len = libc::off_t::try_from(len_bytes).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
-    // SAFETY: the descriptor is open during the call.
-    let allocated = match unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, len) } {
-        0 => file.sync_all().and_then(|()| sync_parent(path)),
-        _ => Err(io::Error::last_os_error()),
-    };
+    let allocated = crate::system::preallocate::preallocate(&file, len_bytes)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| sync_parent(path));
     if allocated.is_err() {
         let _ = std::fs::remove_file(path);
     }

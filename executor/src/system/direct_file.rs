@@ -2,7 +2,6 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -119,14 +118,11 @@ fn fill(file: &File, len: u64, rate: FillRate) -> io::Result<()> {
         FillRate::Full => (1 << 20, None),
         FillRate::Throttled => (64 << 10, Some(Duration::from_micros(100))),
     };
-    let signed = i64::try_from(len).map_err(|_| io::Error::from(io::ErrorKind::FileTooLarge))?;
-    // SAFETY: the descriptor is open during the call.
-    if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, signed) } != 0 {
-        let error = io::Error::last_os_error();
-        // If the filesystem cannot preallocate, writing the zeros allocates the blocks.
-        if error.raw_os_error() != Some(libc::EOPNOTSUPP) {
-            return Err(error);
-        }
+    // If the filesystem cannot preallocate, writing the zeros allocates the blocks.
+    if let Err(error) = super::preallocate::preallocate(file, len)
+        && error.raw_os_error() != Some(libc::EOPNOTSUPP)
+    {
+        return Err(error);
     }
     let zeros = AlignedBuf::zeroed(size.min(len) as usize);
     let mut offset = 0;

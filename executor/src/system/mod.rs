@@ -9,6 +9,7 @@ pub(crate) mod cpu_share;
 pub(crate) mod direct_file;
 pub(crate) mod filesystem;
 pub(crate) mod panic;
+pub(crate) mod preallocate;
 pub(crate) mod probe;
 pub(crate) mod process;
 pub(crate) mod ring_setup;

@@ -8,6 +8,7 @@ mod item;
 mod load;
 mod log;
 pub mod process;
+pub mod profile;
 mod system;
 
 use executor::{Class, blocking};

@@ -5,6 +5,7 @@ mod arrival;
 mod call;
 mod call_set;
 mod connection;
+pub(crate) mod departure;
 pub(crate) mod http1;
 mod lifecycle;
 pub(crate) mod plain;

@@ -3,6 +3,7 @@
 use crate::guard::Caller;
 use crate::memory::BodyCharge;
 use crate::server::CoreShared;
+use crate::server::departure::Departure;
 use crate::server::shared::Client;
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue, WARNING};
@@ -34,6 +35,8 @@ pub struct HttpRequest {
     pub peer: Option<SocketAddr>,
     /// The client, under TLS.
     pub caller: Option<Rc<Caller>>,
+    /// For a long handler that is useless without its client.
+    pub departure: Departure,
 }
 
 impl HttpRequest {
@@ -151,6 +154,7 @@ impl BodyBuffer {
             body: self.bytes.freeze(),
             peer: client.peer,
             caller: client.caller.clone(),
+            departure: Departure::default(),
         };
         (request, self.charge)
     }

@@ -39,7 +39,16 @@ impl PlainCall {
         };
         let Some(_slot) = poll_fn(|cx| self.poll_slot(cx)).await else { return };
         add(&self.shared.metrics().http2_requests_total, 1);
-        let response = handler.handle(request).await;
+        let departure = request.departure.clone();
+        let mut handling = handler.handle(request);
+        let response = poll_fn(|cx| {
+            let polled = handling.as_mut().poll(cx);
+            if departure.is_awaited() && self.respond.poll_reset(cx).is_ready() {
+                departure.announce();
+            }
+            polled
+        })
+        .await;
         self.finish(response);
     }
 

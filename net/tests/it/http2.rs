@@ -151,3 +151,16 @@ fn a_connection_runs_a_bounded_number_of_handlers() {
         assert_eq!(server.metric("streams"), 8, "a reset does not cancel a running handler");
     });
 }
+
+#[test]
+fn a_handler_that_asks_learns_of_a_reset() {
+    on_each(ServerConfig::default(), async |server, client| {
+        let waiting = client.start("GET /departure", &[], true).await;
+        assert_eq!(client.send("GET /", &[], "").await.status(), 200);
+        server.wait_for("http2_requests_total", |count| count == 2);
+        server.wait_for("streams", |count| count == 1);
+        drop(waiting);
+        assert_eq!(client.send("GET /", &[], "").await.status(), 200);
+        server.wait_for("streams", |count| count == 0);
+    });
+}

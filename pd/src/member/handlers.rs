@@ -167,6 +167,7 @@ impl Members for MembersHandler {
             body: call.body,
             peer: cx.peer,
             caller: net::Caller::of(&cx),
+            departure: net::Departure::default(),
         };
         // The sender's policy may be older, or its authorization off.
         let handler =

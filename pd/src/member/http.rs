@@ -4,6 +4,7 @@ use super::Member;
 use super::group::{MemberInfo, with_scheme};
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
+use diagnostics::profile;
 use executor::Class;
 use net::input::{Input, Query};
 use net::{HttpHandler, HttpRequest, HttpResponse, NetMetrics};
@@ -40,6 +41,10 @@ impl HttpHandler for RestHandler {
                 && let Some(file) = crate::console::file(&request.path)
             {
                 return file;
+            }
+            // TiDB asks for the path under `/pd/api/v1`.
+            if let Some(name) = profile::name(request.path.strip_prefix("/pd/api/v1").unwrap_or(&request.path)) {
+                return profile::handle(profile::Process::Pd, name, request.clone()).await;
             }
             let leader = member.leader().map(|leader| leader.id).filter(|leader| *leader != member.own_id());
             match leader {

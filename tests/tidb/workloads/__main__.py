@@ -13,10 +13,11 @@ from .features import features
 from .imports import import_into, lightning
 from .index import index, index_without_node
 from .oltp import sysbench, tpcc
+from .profiles import profiles
 
 WORKLOADS = {
     workload.__name__: workload
-    for workload in (features, index, index_without_node, import_into, lightning, sysbench, tpcc)
+    for workload in (features, index, index_without_node, import_into, lightning, profiles, sysbench, tpcc)
 }
 
 

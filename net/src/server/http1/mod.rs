@@ -9,6 +9,7 @@ mod stream;
 use crate::memory::BodyCharge;
 use crate::metrics::add;
 use crate::server::CoreShared;
+use crate::server::departure::Departure;
 use crate::server::plain::{BodyBuffer, HEAD_BYTES_MAX, HttpHandler, HttpRequest, HttpResponse, Rejection};
 use crate::server::shared::Client;
 use body::ResponseBody;
@@ -38,6 +39,7 @@ struct Connection<'a> {
     stage: Cell<Stage>,
     /// Set when the stream fails a read, and taken when the response is written.
     rejection: Cell<Option<Rejection>>,
+    departure: Departure,
 }
 
 /// Serves a connection until it closes. `sniffed` holds the bytes that were already read from it.
@@ -50,7 +52,8 @@ pub(crate) async fn serve(
     handler: &dyn HttpHandler,
     core: &CoreShared,
 ) {
-    let connection = &Connection { core, handler, client, stage: Cell::new(Stage::Idle), rejection: Cell::new(None) };
+    let (stage, rejection, departure) = (Cell::new(Stage::Idle), Cell::new(None), Departure::default());
+    let connection = &Connection { core, handler, client, stage, rejection, departure };
     let mut stream = ServerStream::new(stream, sniffed, connection);
     let service = service_fn(|request: Request<Incoming>| {
         // Set the stage now, because hyper starts to read the body before it polls the returned future.
@@ -74,7 +77,8 @@ impl Connection<'_> {
         match self.read_request(request).await {
             Ok((request, _charge)) => {
                 add(&self.core.metrics.http1_requests_total, 1);
-                let response = self.handler.handle(request).await;
+                let response = self.handler.handle(HttpRequest { departure: self.departure.clone(), ..request }).await;
+                self.departure.forget();
                 self.stage.set(Stage::Idle);
                 to_hyper(response, is_single_use || self.core.is_draining())
             }

@@ -96,6 +96,24 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> ServerStream<'a, S> {
         Pin::new(timer).poll(cx).map(Ok)
     }
 
+    /// Tells a handler that waits for it when the input ends. hyper does not read while a handler runs.
+    fn watch_client(&mut self, cx: &mut Context<'_>) {
+        // A client that has sent its next request is still there.
+        if !self.connection.departure.is_awaited() || !self.input.is_empty() {
+            return;
+        }
+        let mut bytes = [0; READ_BYTES];
+        let mut buffer = ReadBuf::new(&mut bytes);
+        match Pin::new(&mut self.io).poll_read(cx, &mut buffer) {
+            Poll::Pending => {}
+            Poll::Ready(Ok(())) if !buffer.filled().is_empty() => {
+                add(&self.connection.core.metrics.received_bytes_total, buffer.filled().len() as u64);
+                self.input.extend_from_slice(buffer.filled());
+            }
+            Poll::Ready(_) => self.connection.departure.announce(),
+        }
+    }
+
     /// Returns how many bytes of `input`, up to `limit`, certainly belong to the current request.
     fn take_len(&mut self, limit: usize) -> Result<usize, Rejection> {
         let input = &self.input[..self.input.len().min(limit)];
@@ -165,6 +183,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Write for ServerStream<'_, S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // hyper flushes after each poll of a handler.
+        self.watch_client(cx);
         let polled = Pin::new(&mut self.io).poll_flush(cx);
         self.limit_stall(cx, polled)
     }

@@ -188,13 +188,20 @@ async fn send(outbound: &Rc<dyn RawOutbound>, message: Bytes) -> Result<(), Stat
     poll_fn(|cx| outbound.poll_send(cx, &mut message)).await
 }
 
-/// Echoes the method, path, query and body of an HTTP request. Never responds to the path `/hang`.
+/// Echoes the method, path, query and body of an HTTP request. Never responds to the path `/hang`, and to
+/// `/departure` only once the client has left.
 struct EchoHttp;
 
 impl HttpHandler for EchoHttp {
     fn handle(&self, request: HttpRequest) -> LocalFuture<HttpResponse> {
         if request.path == "/hang" {
             return Box::pin(std::future::pending());
+        }
+        if request.path == "/departure" {
+            return Box::pin(async move {
+                request.departure.wait().await;
+                HttpResponse::text(200, "")
+            });
         }
         let text = format!(
             "{} {} {:?} {}",
