@@ -5,10 +5,12 @@ pub(crate) mod encryption;
 pub(crate) mod engine_monitor;
 pub(crate) mod gaps;
 mod lock_index;
+mod manual;
 mod rebuild;
 pub(crate) mod recompression;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 
+pub use manual::{CompactError, Compacted, compact};
 pub use rebuild::rebuild;
 pub use repair::start_repair;

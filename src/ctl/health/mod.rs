@@ -80,18 +80,26 @@ impl Report {
 /// # Errors
 /// The report has a problem, which includes an unreachable PD.
 pub(super) async fn run(cluster: Result<Cluster>, console: &Console) -> Result<()> {
-    let mut report = Report::default();
-    match cluster {
-        Ok(cluster) => check(&cluster, &mut report).await,
-        Err(error) => {
-            report.problems.push(Finding::problem("pd-unreachable", &[], error_chain(&error)));
-        }
-    }
+    let report = gather(&cluster).await;
     console.result(&report.to_json(), &report.to_text())?;
     match report.problems.len() {
         0 => Ok(()),
         count => bail!("the cluster is unhealthy: {}", counted(count, "problem")),
     }
+}
+
+/// Checks the cluster, and returns what `--json` prints.
+pub(super) async fn to_json(cluster: &Result<Cluster>) -> Value {
+    gather(cluster).await.to_json()
+}
+
+async fn gather(cluster: &Result<Cluster>) -> Report {
+    let mut report = Report::default();
+    match cluster {
+        Ok(cluster) => check(cluster, &mut report).await,
+        Err(error) => report.problems.push(Finding::problem("pd-unreachable", &[], error_chain(error))),
+    }
+    report
 }
 
 async fn check(cluster: &Cluster, report: &mut Report) {

@@ -1,6 +1,8 @@
-//! The commands that take keys: `get`, `put`, `delete`, `scan`, `watch` and `split`.
+//! The commands that take keys: `get`, `put`, `delete`, `scan`, `watch`, `split`, `mvcc`, `locks` and `compact`.
 
+mod compact;
 mod gc_hold;
+mod inspect;
 mod locks;
 mod raw;
 mod scope;
@@ -70,6 +72,24 @@ pub(super) enum KeyCommand {
         #[arg(long)]
         raw: bool,
     },
+    /// Print the lock and all stored versions of a transactional key, newest first.
+    Mvcc {
+        /// The key, as scan prints it.
+        #[arg(allow_hyphen_values = true)]
+        key: OsString,
+    },
+    /// Print the locks of transactions in key order. Resolves none.
+    Locks {
+        /// Start key (inclusive). Defaults to the first key.
+        start: Option<OsString>,
+        /// End key (exclusive). Defaults to no end.
+        end: Option<OsString>,
+        /// Maximum number of locked keys.
+        #[arg(long, default_value_t = 100)]
+        limit: u32,
+    },
+    /// Compact the stores' files now, which frees the space of deleted data. Prints the sizes before and after.
+    Compact(compact::CompactArgs),
 }
 
 /// Runs a command and prints its result.
@@ -85,6 +105,11 @@ pub(super) async fn run(command: KeyCommand, args: &KeyArgs, cluster: &Cluster, 
         }
         KeyCommand::Watch(args) => Box::pin(watch::run(&keys, args)).await,
         KeyCommand::Split { key, raw } => keys.split(&key, raw).await,
+        KeyCommand::Mvcc { key } => Box::pin(inspect::mvcc(&keys, &key)).await,
+        KeyCommand::Locks { start, end, limit } => {
+            Box::pin(inspect::locks(&keys, &start.unwrap_or_default(), &end.unwrap_or_default(), limit)).await
+        }
+        KeyCommand::Compact(args) => Box::pin(compact::run(&keys, args)).await,
     }
 }
 
@@ -193,6 +218,12 @@ impl Keys<'_> {
             (false, true) => Ok(bytes.to_vec()),
             (false, false) => Ok(escape::parse_key(bytes)),
         }
+    }
+
+    fn parse_range(&self, start: &OsStr, end: &OsStr) -> Result<(Vec<u8>, Vec<u8>)> {
+        let (start, end) = (self.parse_key(start)?, self.parse_key(end)?);
+        ensure!(end.is_empty() || start < end, "the start key must be below the end key");
+        Ok((start, end))
     }
 
     fn pair_json(&self, key: &[u8], value: &[u8]) -> Value {

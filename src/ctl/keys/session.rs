@@ -61,7 +61,7 @@ impl Scope {
     }
 
     /// Returns a full key in the form of region bounds.
-    fn region_key(self, full_key: &[u8]) -> Bytes {
+    pub(super) fn region_key(self, full_key: &[u8]) -> Bytes {
         if self.is_plain() || full_key.is_empty() {
             Bytes::copy_from_slice(full_key)
         } else {
@@ -187,13 +187,13 @@ impl Session {
         Ok(Snapshot::at(if self.scope.mode == Mode::Txn { self.stores.timestamp().await? } else { 0 }))
     }
 
-    fn cursor(&self, start: &[u8], end: &[u8]) -> Cursor {
+    pub(super) fn cursor(&self, start: &[u8], end: &[u8]) -> Cursor {
         let start = self.scope.full_key(start);
         Cursor { region_key: self.scope.region_key(&start), start, end: self.scope.full_end(end) }
     }
 
     /// Moves the cursor to the next region. Returns false if the range has none.
-    fn advance(&self, cursor: &mut Cursor, region_end: Bytes) -> bool {
+    pub(super) fn advance(&self, cursor: &mut Cursor, region_end: Bytes) -> bool {
         cursor.region_key = region_end;
         !cursor.region_key.is_empty()
             && (cursor.end.is_empty() || cursor.region_key < self.scope.region_key(&cursor.end))
