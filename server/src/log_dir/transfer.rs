@@ -4,7 +4,7 @@
 //!  destination recorded as unused ─▶ claimed ─▶ logs copied ─▶ node.json names it ─▶ source deleted
 //! ```
 //!
-//! Only the fourth step changes which copy counts, and it is atomic. After a crash, [`delete_unused`] deletes the other.
+//! Only the fourth step, which is atomic, changes which copy counts. [`delete_unused`] deletes the other copy.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
