@@ -97,6 +97,8 @@ pub(super) async fn change(
     cluster: &Cluster,
     console: &Console,
 ) -> Result<()> {
+    // Some keys take a bare number only as a JSON number.
+    let value = value.map(|text| text.parse().ok().filter(Value::is_number).unwrap_or_else(|| text.into()));
     let (stores, body) = (stores(cluster, &scope.store).await?, json!({ key: value }).to_string());
     let [check, change] = ["/config/check", "/config"].map(|path| format!("{path}?persist={}", !scope.temporary));
     let checks = join_all(stores.iter().map(|store| store.ask(cluster, ("POST", &check), &body, CHECK_TIMEOUT))).await;

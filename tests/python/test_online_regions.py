@@ -108,6 +108,29 @@ def test_an_idle_region_splits_at_a_lower_limit(cluster, store, own_region, key,
         wait_for("a split", lambda: regions(cluster, key) >= 3)
 
 
+def test_a_split_makes_few_regions_at_a_time(cluster, store, own_region, key):
+    committed(own_region, 10, 11, {key + b"%04d" % number: b"v" for number in range(400)})
+    limits = {"coprocessor.region-split-keys": 100, "coprocessor.region-max-keys": 150}
+    with changed(store, {**limits, "coprocessor.batch-split-limit": 1}):
+        wait_for("all splits", lambda: regions(cluster, key) >= 4, 20)
+    # Each split raises the version by its number of new regions, in all its parts.
+    versions = {cluster.place(key + b"%04d" % number).region.region_epoch.version for number in (0, 399)}
+    assert len(versions) == 2
+
+
+def test_expired_values_are_checked_sooner(start):
+    config = 'storage = {enable-ttl = true, ttl-check-poll-interval = "1h"}'
+    with start("online-ttl", cores=1, config=f'{config}\nraftstore.region-compact-check-interval = "100ms"') as cluster:
+        store, client = cluster.stores[0], cluster.client(b"")
+        for interval in "1h", "100ms":
+            rows = pairs({b"%04d" % number: os.urandom(100_000) for number in range(70)})
+            assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=rows, ttls=[3])))
+            ImportStub(store.channel).Compact(sst.CompactRequest(output_level=-1), timeout=CALL_SECONDS)
+            compactions = store.metric("basalt_shard_compactions_total")
+            change(store, {"storage.ttl-check-poll-interval": interval})
+            wait_for("a compaction", lambda n=compactions: store.metric("basalt_shard_compactions_total") > n, 30)
+
+
 def test_a_growing_region_is_checked_sooner(cluster, store, own_region, key):
     with changed(store, {"coprocessor.region-split-size": "1MiB", "raftstore.region-split-check-diff": "1MiB"}):
         rows = [put(key + b"%04d" % number, os.urandom(30_000)) for number in range(100)]

@@ -178,8 +178,11 @@ impl Maintenance {
             let deleted_bytes = self.estimate_deleted_bytes(region).await;
             let is_due = self.shard.peers.borrow_mut().get_mut(&region).is_some_and(|peer| {
                 let (checks, stats) = (&mut peer.activity.checks, &mut peer.meta.stats);
+                // The interval may have been lowered since the last scan.
+                let latest = now + self.shard.ctx.settings().maintenance.ttl_interval;
+                checks.next_expiry_scan = checks.next_expiry_scan.min(latest);
                 if stats.expires_at.is_some_and(|at| at <= unix_seconds) && now >= checks.next_expiry_scan {
-                    checks.next_expiry_scan = now + self.shard.ctx.settings().maintenance.ttl_interval;
+                    checks.next_expiry_scan = latest;
                     return true;
                 }
                 let drift_bytes = stats.drift_bytes.saturating_add(deleted_bytes);
