@@ -59,7 +59,10 @@ impl SchedulerCommand {
             Self::Config { name: Some(name), key: Some(key), value: Some(value), .. } => {
                 post(path("scheduler-config", &name) + "/config", json!({ key: value }))
             }
-            Self::Config { name: Some(name), .. } => get(path("scheduler-config", &name) + "/list", Format::Fields),
+            Self::Config { name: Some(name), .. } => {
+                let format = if name == BALANCE_RANGE { Format::Lines } else { Format::Fields };
+                get(path("scheduler-config", &name) + "/list", format)
+            }
         })
     }
 }
