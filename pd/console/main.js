@@ -6,6 +6,7 @@ import { showHealth, showUnreachable } from "./health.js";
 import { createHeatMap } from "./heat-map.js";
 import { showNodes } from "./nodes.js";
 import { showSlowRequests } from "./slow-requests.js";
+import { showNoUsage, showUsage } from "./usage.js";
 
 const POLL_MS = 2000;
 const TIMEOUT_MS = 5000;
@@ -62,4 +63,20 @@ async function poll() {
   setTimeout(poll, POLL_MS);
 }
 
+/**
+ * PD asks all nodes for this part, so a slow node must not delay the others. The nodes count only while it is polled.
+ * @returns {Promise<void>}
+ */
+async function pollUsage() {
+  if (!byId("paused").matches(":checked") && !document.hidden) {
+    try {
+      showUsage(await get("/console/data/usage"));
+    } catch (error) {
+      showNoUsage(error instanceof Error ? error.message : String(error));
+    }
+  }
+  setTimeout(pollUsage, POLL_MS);
+}
+
 poll();
+pollUsage();

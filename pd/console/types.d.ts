@@ -75,6 +75,39 @@ interface State {
   slow_requests: SlowRequest[];
 }
 
+interface Sender {
+  keyspace: string | null;
+  user: string | null;
+  host: string | null;
+  command: string;
+  tag:
+    | { kind: "none" }
+    | { kind: "sql"; sql_digest: string; plan_digest: string }
+    | { kind: "text"; text: string }
+    | { kind: "binary"; hex: string };
+  source: string;
+  resource_group: string;
+}
+
+/** Per second. */
+type Rates = Partial<Record<"cpu_ms" | "requests" | "read_keys" | "write_keys" | "response_bytes", number>>;
+
+interface UsageRow {
+  sender: Sender;
+  rates: Rates;
+  stores: number[];
+  connections: number;
+  ports: number[];
+}
+
+interface Usage {
+  seconds: number;
+  totals: Record<"keyspace" | "user" | "host", [string, number][]>;
+  rows: UsageRow[];
+  rest: Rates;
+  not_reporting: { id: number; address: string; reason: string }[];
+}
+
 interface HeatMap {
   rows: { start_key: string; regions: number }[];
   columns: { time_s: number; loads: number[] }[];

@@ -91,7 +91,7 @@ pub(crate) const ALIASES: [(&str, &str); 4] = [
 
 /// The beginnings of the node's keys whose faulty value in a file is a mistake that a restart skips. Release 0.1.0
 /// ignores these keys, so the file of a running node may have any value for them.
-const SKIPPABLE: [&str; 17] = [
+const SKIPPABLE: [&str; 18] = [
     "backup.",
     "cdc.",
     "gc.ratio-threshold",
@@ -101,6 +101,7 @@ const SKIPPABLE: [&str; 17] = [
     "pd.",
     "raftstore.hibernate-regions",
     "raftstore.region-compact-check-interval",
+    "resource-metering.",
     "rocksdb.",
     "server.addr",
     "server.advertise-",

@@ -84,6 +84,11 @@ impl Config {
             "backup.sst-max-size must be from 64KiB to 4GiB"
         );
         ensure!((10..=60_000).contains(&self.cdc_interval.as_millis()), "cdc.min-ts-interval must be from 10ms to 1m");
+        ensure!(
+            (500..=500_000).contains(&self.metering_interval.as_millis()),
+            "resource-metering.report-receiver-interval must be from 500ms to 500s"
+        );
+        ensure!(self.metering_tags <= 5000, "resource-metering.max-resource-groups must be at most 5000");
         ensure!((1..=1024).contains(&self.cdc_scans), "cdc.incremental-scan-concurrency must be from 1 to 1024");
         ensure!(self.cdc_memory.is_none_or(|bytes| bytes >= 16 * MIB), "cdc.sink-memory-quota must be at least 16MiB");
         ensure!(self.log_backup_interval.as_secs() >= 1, "log-backup.max-flush-interval must be at least 1s");

@@ -184,6 +184,10 @@ def test_the_console_needs_a_client_certificate(tmp_path, browser, console):
         certificate = {"origin": origin, "certPath": files["basalt"], "keyPath": files["basalt-key"]}
         page = console(about["pd"], "https", client_certificates=[certificate], ignore_https_errors=True)
         expect(page.locator("#health")).to_contain_text("1 of 1 node up")
+        expect(page.locator("#usage")).to_contain_text(re.compile("started to count|No requests|Requests"))
+        ctl = Ctl(about["pd"], f"--cacert={files['ca']}", f"--cert={files['basalt']}", f"--key={files['basalt-key']}")
+        ctl("put", "k", "v")
+        expect(page.locator("#usage tbody tr", has_text="no tag").locator(".user").first).to_have_text("basalt")
         stranger = browser.new_context(ignore_https_errors=True)
         with pytest.raises(Error, match="ERR_"):
             stranger.new_page().goto(f"{origin}/console")

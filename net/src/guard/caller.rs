@@ -76,6 +76,11 @@ impl Caller {
         Caller::of(cx).filter(|caller| caller.is_checked() && !caller.rights().has(Roles::NODE))
     }
 
+    /// Returns the name of the user.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Returns whether authorization is on.
     pub fn is_checked(&self) -> bool {
         self.authorizer.is_some()

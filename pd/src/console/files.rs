@@ -12,7 +12,7 @@ macro_rules! files {
 }
 
 const PAGE: &str = include_str!("../../console/index.html");
-static FILES: [(&str, &str, &str); 13] = files! {
+static FILES: [(&str, &str, &str); 14] = files! {
     "style.css" => STYLE,
     "main.js" => SCRIPT,
     "charts.js" => SCRIPT,
@@ -22,6 +22,7 @@ static FILES: [(&str, &str, &str); 13] = files! {
     "heat-map.js" => SCRIPT,
     "nodes.js" => SCRIPT,
     "slow-requests.js" => SCRIPT,
+    "usage.js" => SCRIPT,
     "icon.svg" => "image/svg+xml",
     "uplot/uPlot.iife.min.js" => SCRIPT,
     "uplot/uPlot.min.css" => STYLE,

@@ -2,7 +2,10 @@
 //! a response does not depend on the number of regions.
 
 mod files;
+mod tag;
+mod usage;
 mod view;
 
 pub(crate) use files::file;
+pub(crate) use usage::usage;
 pub(crate) use view::{heat_map, state};

@@ -10,6 +10,7 @@
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
 //! [`backup`] backups, [`import`] bulk imports, and [`cdc`] change feeds, on which [`log_backup`] builds.
+//! [`metering`] reports who uses the node.
 
 pub mod backup;
 mod backup_file;
@@ -19,6 +20,7 @@ pub mod deadlock;
 mod dispatch;
 pub mod import;
 pub mod log_backup;
+pub mod metering;
 mod raft;
 mod raw;
 mod request;
@@ -28,10 +30,10 @@ mod state;
 mod txn;
 mod types;
 
-pub use config::{BackupConfig, CdcConfig, LogBackupConfig, ServiceConfig};
+pub use config::{BackupConfig, CdcConfig, LogBackupConfig, MeteringConfig, ServiceConfig};
 pub use dispatch::ServiceHandle;
 pub use dispatch::forward::Forwarding;
 pub use dispatch::router::serve_remote;
-pub use shared::{BackgroundLimit, BackgroundLimits, OnlineDuration, OverloadGauge, ServiceResources};
+pub use shared::{BackgroundLimit, BackgroundLimits, Metering, OnlineDuration, OverloadGauge, ServiceResources};
 pub use state::health::heartbeat_slow_score;
 pub use state::{LockResolver, TikvService};

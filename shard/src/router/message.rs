@@ -51,7 +51,7 @@ pub struct RemoteRequest {
     pub cancellation: Option<Cancellation>,
 }
 
-/// The times that travel with a request.
+/// The times that travel with a request, and its origin.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestTimes {
     /// When the node received the request.
@@ -60,6 +60,28 @@ pub struct RequestTimes {
     pub queued: base::Instant,
     /// The client's deadline, if it set one.
     pub deadline: Option<base::Instant>,
+    /// Who is charged for the request.
+    pub origin: Origin,
+}
+
+/// The client of a request, for metering. The default is the node itself.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    /// The node's number for the client's user, or 0.
+    pub user: u32,
+    /// The client's address.
+    pub host: Option<std::net::IpAddr>,
+    /// The client's port.
+    pub port: u16,
+    /// Whether the node has made the request as a part of one that the client sent.
+    pub is_nested: bool,
+}
+
+impl Origin {
+    /// Returns the origin of the requests that the node makes to serve one from this origin.
+    pub fn nested(self) -> Origin {
+        Origin { is_nested: true, ..self }
+    }
 }
 
 /// A region and its shard; `None` if the region has left this node.

@@ -46,9 +46,13 @@ cdc, logbackup, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, 
         "tikvpb_pb2_grpc",
         "pdpb_pb2_grpc",
         "health_pb2_grpc",
+        "resource_usage_agent_pb2",
+        "resource_usage_agent_pb2_grpc",
     ]
 )
-backup, encryptionpb, etcd, _etcd_stubs, _sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs = _more
+backup, encryptionpb, etcd, _etcd_stubs, _sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs, *_more = _more
+metering, _metering_stubs = _more
+MeteringStub = _metering_stubs.ResourceMeteringPubSubStub
 EtcdStub = _etcd_stubs.KVStub
 ImportStub = _sst_stubs.ImportSSTStub
 TikvStub = _tikv_stubs.TikvStub

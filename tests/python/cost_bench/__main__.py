@@ -8,53 +8,18 @@ from collections import Counter, defaultdict
 from contextlib import ExitStack
 from pathlib import Path
 
-from client.cluster import Cluster
 from client.process import ROOT, binary
-from client.servers import Server
-
-from client import replicas
 
 from .cases import CASES, KEYS, Session, spread
 from .meters import Counters, Instructions
+from .nodes import start_cluster
 
-CONFIG = """
-basalt.election-delay = "5s"
-basalt.log-stall = "60s"
-basalt.latency-target = "0s"
-basalt.slow-request-threshold = "1h"
-storage.reserve-space = "0MiB"
-"""
-NODES = 3
 WARM_UP_ROUNDS = 3
 NATIVE_REPEATS = 5
 """Native runs are longer, so that a tick or a round of reports weighs little."""
 
 Costs = dict[str, dict[str, float]]
 """For each case, each figure per operation."""
-
-
-def start_cluster(stack: ExitStack, root: Path, program: Path, meter: "Counters | Instructions") -> Cluster:
-    (root / "node.toml").write_text(CONFIG)
-    pd_flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}"]
-    pd = Server(stack, root / "pd.log", "pd", *pd_flags, program=[str(program)]).ready()
-    flags = [
-        "--addr=127.0.0.1:0",
-        "--status-addr=127.0.0.1:0",
-        "--cores=1",
-        "--no-pin",
-        "--idle-spin-us=0",
-        *meter.flags,
-    ]
-    flags += [f"--pd={pd['address']}", f"--config={root / 'node.toml'}"]
-    command = meter.command(program)
-    servers = [
-        Server(stack, root / f"{number}.log", "serve", *flags, f"--data-dir={root / str(number)}", program=command)
-        for number in range(NODES)
-    ]
-    cluster = Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": [server.ready() for server in servers]})
-    stack.callback(cluster.close)
-    replicas.settle(cluster)
-    return cluster
 
 
 def measure(program: Path, names: "list[str]", dumps: "Path | None", costs: Costs) -> None:

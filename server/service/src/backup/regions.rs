@@ -115,7 +115,8 @@ async fn read_index(
         return Ok(on_shard(&service.host, id, RegionError::Closing, ask).await??);
     }
     let request = rpc::encode(&kv::ReadIndexRequest { context: Some(context), start_ts: ts.0, ranges });
-    let response = service.call(command::READ_INDEX, request, executor::now(), None).await.and_then(rpc::decode);
+    let call = service.call(command::READ_INDEX, request, executor::now(), None, shard::Origin::default());
+    let response = call.await.and_then(rpc::decode);
     // A call fails only if the region's core has stopped.
     match response.map_err(|_| RegionError::Closing)? {
         kv::ReadIndexResponse { region_error: Some(error), .. } => Err(BackupError::Region(Box::new(error))),

@@ -2,11 +2,13 @@
 
 mod cdc;
 mod log_backup;
+mod metering;
 
 use std::time::Duration;
 
 pub use self::cdc::CdcConfig;
 pub use self::log_backup::LogBackupConfig;
+pub use self::metering::MeteringConfig;
 
 /// The settings that only the services read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
@@ -41,6 +43,8 @@ pub struct ServiceConfig {
     pub cdc: CdcConfig,
     /// Settings for log backup.
     pub log_backup: LogBackupConfig,
+    /// Settings for Top SQL's subscribers.
+    pub metering: MeteringConfig,
 }
 
 impl ServiceConfig {

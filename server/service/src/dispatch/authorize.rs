@@ -120,7 +120,9 @@ impl Call<'_> {
 
     /// Serves a request without further checks.
     pub(super) async fn serve(&self, tag: u32, body: Bytes) -> Result<Bytes, Status> {
-        Box::pin(self.service.call(tag, body, self.times.arrived, self.times.deadline)).await
+        let RequestTimes { arrived, deadline, origin, .. } = self.times;
+        let origin = if tag == self.tag { origin } else { origin.nested() };
+        Box::pin(self.service.call(tag, body, arrived, deadline, origin)).await
     }
 
     pub(super) fn name(&self) -> &'static str {

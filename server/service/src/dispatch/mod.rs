@@ -5,6 +5,7 @@ pub(crate) mod batch;
 mod burst;
 mod commands;
 pub(crate) mod forward;
+mod metered;
 mod refusal;
 pub(crate) mod router;
 mod store_batch;
@@ -25,7 +26,7 @@ use crate::state::waiter_manager::{self};
 use crate::state::{TikvService, WRONG_CLUSTER};
 use crate::types::command;
 use crate::types::header::Header;
-use shard::{Control, Reply, RequestTimes, TxnMessage};
+use shard::{Control, Origin, Reply, RequestTimes, TxnMessage};
 
 impl TikvService {
     /// Removes all versions and locks of the user keys in `[start, end)` from this store.
@@ -145,7 +146,8 @@ impl Service for ServiceHandle {
                     return refuse(Status::no_method("tikvpb.Tikv", method));
                 };
                 let arrived = net::call_arrival().unwrap_or_else(executor::now);
-                let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline };
+                let origin = if service.meter.is_on() { service.meter.origin_of(&cx) } else { Origin::default() };
+                let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline, origin };
                 let restriction = net::Caller::restricted(&cx).zip(auth::table::method(self.name(), method));
                 Box::pin(async move {
                     let header = parse_header(&request).await?;
@@ -174,7 +176,8 @@ impl Service for ServiceHandle {
     ) -> LocalFuture<Result<(), Status>> {
         match method {
             "BatchCommands" => {
-                Box::pin(batch::stream::serve(self.0.clone(), net::Caller::restricted(&cx), inbound, outbound))
+                let (caller, origin) = (net::Caller::restricted(&cx), self.0.meter.origin_of(&cx));
+                Box::pin(batch::stream::serve(self.0.clone(), caller, origin, inbound, outbound))
             }
             "Raft" | "BatchRaft" | "Snapshot" if raft::is_from_other_cluster(self.0.host.node.cluster, &cx) => {
                 refuse(Status::invalid_argument(WRONG_CLUSTER))

@@ -29,7 +29,7 @@ use crate::types::header::Header;
 use crate::types::response::encode_region_error;
 use crate::types::tracker::Tracker;
 use crate::types::{command, errors, undetermined};
-use shard::{RegionError, RemoteRequest, RemoteResponse, RequestTimes};
+use shard::{Origin, RegionError, RemoteRequest, RemoteResponse, RequestTimes};
 
 /// How long a request is retried while its region migrates or the target mailbox is full.
 const REROUTE_LIMIT: Duration = Duration::from_secs(1);
@@ -39,7 +39,7 @@ const SCANNED_ON_CORE_MAX: usize = 1 << 20;
 impl TikvService {
     /// Serves a request on this core. The caller may drop the future at any time.
     fn execute(self: &Rc<Self>, tag: u32, body: Bytes, times: RequestTimes) -> LocalFuture<RemoteResponse> {
-        let work = super::commands::execute(self.request(times), tag, body);
+        let work = super::metered::execute(self.request(times), tag, body);
         if command::must_finish(tag) { Box::pin(executor::spawn_local(Class::Foreground, work)) } else { work }
     }
 
@@ -53,7 +53,7 @@ impl TikvService {
     ) {
         let mut request = self.request(times);
         (request.cancellation, request.is_detached) = (cancellation, true);
-        let mut work = super::commands::execute(request, tag, body);
+        let mut work = super::metered::execute(request, tag, body);
         if let Some(response) = (&mut work).now_or_never() {
             return respond(response);
         }
@@ -66,8 +66,11 @@ impl TikvService {
     }
 
     #[inline]
-    fn request(self: &Rc<Self>, RequestTimes { arrived, deadline, .. }: RequestTimes) -> Request {
-        Request::new(self.clone(), deadline, Tracker { arrived, started: arrived, ..Default::default() })
+    fn request(self: &Rc<Self>, RequestTimes { arrived, deadline, origin, .. }: RequestTimes) -> Request {
+        let mut request =
+            Request::new(self.clone(), deadline, Tracker { arrived, started: arrived, ..Default::default() });
+        request.origin = origin;
+        request
     }
 
     /// Returns the response to a request that admission control rejects.
@@ -94,7 +97,7 @@ impl TikvService {
             && !is_expired(&times, now)
             && let Some(get) = batch::RequestGroup::of_one(&body)
             && let Some(Some(response)) =
-                self.get_group(tag, &get, |body| (body, times.arrived), &Burst::new(now, 1)).pop()
+                self.get_group(tag, &get, |body| (body, times.arrived), |_| times.origin, &Burst::new(now, 1)).pop()
         {
             return RemoteResponse::Bytes(response);
         }
@@ -113,9 +116,10 @@ impl TikvService {
         body: Bytes,
         arrived: Instant,
         deadline: Option<Instant>,
+        origin: Origin,
     ) -> Result<Bytes, Status> {
         let header = parse_header(&body).await?;
-        self.route(tag, body, &header, RequestTimes { arrived, queued: executor::now(), deadline }).await
+        self.route(tag, body, &header, RequestTimes { arrived, queued: executor::now(), deadline, origin }).await
     }
 
     /// Sends a request to the core of its region and returns the response, retrying while the region migrates.
@@ -270,7 +274,7 @@ fn serve_puts(service: &Rc<TikvService>, from: CoreId, puts: batch::RequestGroup
     let (arrived, in_flight) = (first.times.arrived, service.admission.track(first.tag, header, puts.requests.len()));
     let service = service.clone();
     executor::spawn_local(Class::Foreground, async move {
-        let response = service.put_group(&puts, |(put, _)| &put.body, arrived).await;
+        let response = service.put_group(&puts, |(put, _)| &put.body, |(put, _)| put.times.origin, arrived).await;
         drop(in_flight);
         for put in puts.requests {
             match &response {
@@ -283,7 +287,8 @@ fn serve_puts(service: &Rc<TikvService>, from: CoreId, puts: batch::RequestGroup
 
 fn serve_gets(service: &Rc<TikvService>, from: CoreId, gets: batch::RequestGroup<Remote>, burst: &Burst) {
     let (first, _) = &gets.requests[0];
-    let responses = service.get_group(first.tag, &gets, |(get, _)| (&get.body, get.times.arrived), burst);
+    let origin = |(get, _): &Remote| get.times.origin;
+    let responses = service.get_group(first.tag, &gets, |(get, _)| (&get.body, get.times.arrived), origin, burst);
     for (get, response) in gets.requests.into_iter().zip(responses) {
         match response {
             Some(response) => service.host.reply(from, get.0.token, RemoteResponse::Bytes(response)),

@@ -30,7 +30,7 @@ impl Request {
             return self.coprocess_region(&Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message))).await;
         }
         let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
-        let cancellation = self.cancellation.clone();
+        let (cancellation, origin) = (self.cancellation.clone(), self.origin.nested());
         let (plan_bytes, mut total) = (message.data.len(), 0);
         let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX).take_while(|task| {
             total += plan_bytes + task.encoded_len();
@@ -41,7 +41,7 @@ impl Request {
         let batched = tasks.map(async |task| {
             let task_id = task.task_id;
             let body = request_of(task, &message).encode_to_vec().into();
-            let call = service.call(tag::COPROCESSOR, body, arrived, deadline);
+            let call = service.call(tag::COPROCESSOR, body, arrived, deadline, origin);
             task_response(task_id, unless_cancelled(cancellation.clone(), call).await?.ok()?)
         });
         let (mut response, batched) = if message.execute_batch_tasks_serially {

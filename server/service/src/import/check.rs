@@ -74,7 +74,8 @@ impl Checker {
     async fn check_pairs(&self, context: &Context, pairs: &[Pair]) -> Result<Option<RawScanResponse>, Status> {
         let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
         let request = RawBatchGetRequest { context: Some(context.clone()), keys, ..Default::default() };
-        let lookup = self.service.call(tag::RAW_BATCH_GET, rpc::encode(&request), executor::now(), None);
+        let (request, origin) = (rpc::encode(&request), shard::Origin::default());
+        let lookup = self.service.call(tag::RAW_BATCH_GET, request, executor::now(), None, origin);
         let RawBatchGetResponse { region_error, pairs: found } = rpc::decode(Box::pin(lookup).await?)?;
         if region_error.is_some() {
             return Ok(Some(RawScanResponse { region_error, kvs: Vec::new() }));

@@ -56,6 +56,7 @@ impl Request {
     fn record_read(&mut self, shard: &Shard, read: &RegionRead, keys: u64, bytes: u64) {
         self.tracker.keys += keys;
         self.tracker.bytes += bytes;
+        self.account.charge_read(keys, bytes);
         shard.record_read(RegionId(read.region.id), keys, bytes);
     }
 

@@ -55,7 +55,9 @@ impl Request {
         // A leader change between the entries of one write would leave it half applied.
         let atomic = shard::fits_one_entry(&shard, &changes);
         let options = WriteOptions { atomic, deadline: self.deadline, retry, ..options };
+        let written = self.account.measure_write(&changes);
         let writing = shard::start_write(&shard, context, changes, options).await?;
+        self.account.charge_write(written);
         match stamp.finish(writing).await {
             Ok(done) => self.tracker.record_write(&done),
             Err(RegionError::Undetermined) if is_retried => return Err(RegionError::StaleCommand.into()),
@@ -157,17 +159,17 @@ impl Request {
         let Some(latches) = latched else {
             return self.stamp_and_write(&context, reader, count, changes).await;
         };
-        let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
+        let (mut inner, account) = (self.fork(), self.account.clone());
         inner.body_bytes = self.body_bytes;
         // Run in a separate task, so that a client disconnect cannot release the latches before the write completes.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
-            let result = async {
+            let write = async {
                 let latches = inner.latch(&context, latches).await?;
                 let written = inner.stamp_and_write(&context, reader, count, changes).await;
                 latches.release().await;
                 written
-            }
-            .await;
+            };
+            let result = account.time(std::pin::pin!(write)).await;
             (result, inner.tracker)
         })
         .await;
@@ -241,11 +243,11 @@ impl Request {
         let reader = self.check_raw_write(&context, &message.cf, [&message.key])?;
         let expires = if message.delete { 0 } else { self.expiry_from_ttl(reader, message.ttl)? };
         self.region.set(Some(context.region_id.into()));
-        let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
+        let (mut inner, account) = (self.fork(), self.account.clone());
         inner.body_bytes = self.body_bytes;
         // Run in a separate task, so that a client disconnect cannot release the latch between the read and the write.
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
-            let result = inner.swap(context, reader, expires, message).await;
+            let result = account.time(std::pin::pin!(inner.swap(context, reader, expires, message))).await;
             (result, inner.tracker)
         })
         .await;

@@ -62,6 +62,21 @@ impl JobTimer {
 }
 
 impl Request {
+    /// Charges the request for the CPU time of a pool job.
+    pub(crate) fn record_offloaded(&mut self, cpu: Duration) {
+        self.tracker.offloaded += cpu;
+        self.account.charge_cpu(cpu);
+    }
+
+    /// Runs a point read in the blocking pool. Only metering needs its CPU time, which takes two system calls.
+    pub(crate) async fn read_in_pool<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let is_metered = self.account.is_open();
+        let job = move || if is_metered { with_cpu_time(work) } else { (work(), Duration::ZERO) };
+        let (output, cpu) = executor::blocking_read(job).await;
+        self.account.charge_cpu(cpu);
+        output
+    }
+
     /// Runs `work` in the blocking pool, and charges the request for it.
     pub(crate) async fn in_pool<T: Send + 'static>(
         &mut self,
@@ -75,13 +90,15 @@ impl Request {
             Class::Scan => self.scan_job(work).await,
             _ => executor::blocking(class, move || with_cpu_time(work)).await,
         };
-        self.tracker.offloaded += cpu;
+        self.record_offloaded(cpu);
         output
     }
 
     /// Runs `work` in a task of `class`, and charges the request for it.
     pub(crate) async fn in_task<T: 'static>(&mut self, class: Class, work: impl AsyncFnOnce() -> T + 'static) -> T {
-        let (output, busy) = executor::spawn_local(class, async move { with_busy_time(pin!(work())).await }).await;
+        let account = self.account.clone();
+        let task = async move { with_busy_time(pin!(account.time(pin!(work())))).await };
+        let (output, busy) = executor::spawn_local(class, task).await;
         self.tracker.offloaded += busy;
         output
     }

@@ -26,13 +26,14 @@ use proto::kvrpcpb::{CommandPri, Context};
 
 use crate::TikvService;
 use crate::shared::BackgroundLimit;
+use crate::state::meter::Account;
 use crate::state::metrics::count;
 use crate::types::header::effective_priority;
 use crate::types::memory_quota::{COUNTED_MIN, RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
-use shard::{ApiMode, RegionError, RegionRead, Row, Shard, check_store};
+use shard::{ApiMode, Origin, RegionError, RegionRead, Row, Shard, check_store};
 
 /// How often a long read that waits for another thread checks whether it should still run.
 pub(crate) const CANCELLATION_POLL: Duration = Duration::from_millis(20);
@@ -61,6 +62,9 @@ pub(crate) struct Request {
     /// Set for the scans of TiDB's background tasks.
     pub(crate) background: Option<Arc<BackgroundLimit>>,
     pub(crate) tracker: Tracker,
+    pub(crate) origin: Origin,
+    /// Open if metering was on when the request started.
+    pub(crate) account: Account,
     /// The size of the encoded request.
     pub(crate) body_bytes: usize,
     /// The quota reserved for the response while it is built.
@@ -86,12 +90,21 @@ impl Request {
             is_nested: false,
             background: None,
             tracker,
+            origin: Origin::default(),
+            account: Account::default(),
             body_bytes: 0,
             reservation,
             oversize,
             region,
             awaited_lock,
         }
+    }
+
+    /// Returns a request that continues this one in a task of its own.
+    pub(crate) fn fork(&self) -> Request {
+        let mut fork = Request::new(self.service.clone(), self.deadline, self.tracker);
+        fork.account = self.account.clone();
+        fork
     }
 
     /// Returns the earlier of the RPC's deadline and the command's.

@@ -82,7 +82,7 @@ impl Request {
             let (work_copy, view) = (work.clone(), view.clone());
             let (job, since) = (move || work_copy(&view), executor::now());
             let found = if keys <= BATCHED_KEYS_MAX && needed == 0 {
-                executor::blocking_read(job).await?
+                self.read_in_pool(job).await?
             } else {
                 self.in_pool(Class::Foreground, job).await?
             };

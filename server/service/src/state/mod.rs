@@ -9,6 +9,7 @@ pub(crate) mod fences;
 pub(crate) mod health;
 pub(crate) mod intake;
 pub(crate) mod log_follower;
+pub(crate) mod meter;
 pub(crate) mod metrics;
 pub(crate) mod pd_clock;
 mod recent_latencies;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use mvcc::txn::{TimeStamp, TxnStatusCache};
 use proto::kvrpcpb;
 use proto::rpc::{LocalFuture, Status};
-use shard::{CoreHost, Latches};
+use shard::{ApiMode, CoreHost, Latches};
 
 use crate::config::ServiceConfig;
 use crate::shared::ServiceResources;
@@ -34,6 +35,7 @@ use crate::state::admission::Admission;
 use crate::state::causal_ts::CausalTsProvider;
 use crate::state::concurrency_manager::ConcurrencyManager;
 use crate::state::intake::ReadAhead;
+use crate::state::meter::Meter;
 use crate::state::metrics::ServiceMetrics;
 use crate::state::request_stats::RequestStats;
 use crate::state::time_zone::TimeZones;
@@ -71,6 +73,7 @@ pub struct TikvService {
     pub(crate) shared: Arc<ServiceResources>,
     pub(crate) metrics: ServiceMetrics,
     pub(crate) request_stats: RequestStats,
+    pub(crate) meter: Rc<Meter>,
     pub(crate) backup: BackupMetrics,
     pub(crate) cdc: Rc<CdcMetrics>,
     pub(crate) admission: Admission,
@@ -105,6 +108,7 @@ impl TikvService {
     ) -> Rc<TikvService> {
         Rc::new(TikvService {
             admission: Admission::new(shared.clone()),
+            meter: Meter::new(shared.metering.clone(), host.node.api == ApiMode::V2, config.metering.tags_max),
             read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
             host,
             config,

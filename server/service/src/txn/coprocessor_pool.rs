@@ -109,7 +109,7 @@ impl Request {
                 continue;
             };
             let Some((finished, cpu)) = next else { break };
-            self.tracker.offloaded += cpu;
+            self.record_offloaded(cpu);
             let (mut part, step, rest, share) = finished?;
             reserved -= share;
             if step == Step::Done {

@@ -41,7 +41,7 @@ const INITIAL_CREDIT: u32 = 3;
 /// meanwhile, and the snapshot would lack its commit.
 pub(crate) struct TxnGetGroup {
     request: Request,
-    context: Context,
+    pub(crate) context: Context,
     options: ReadOptions,
     shard: Rc<Shard>,
     read: RegionRead,
@@ -50,6 +50,8 @@ pub(crate) struct TxnGetGroup {
     encoded: Vec<u8>,
     credit: u32,
     served: u64,
+    /// The keys and bytes that all gets have found.
+    pub(crate) found: (u64, u64),
     /// When the last get ended.
     pub(crate) now: Instant,
 }
@@ -66,7 +68,19 @@ impl TxnGetGroup {
         let read = shard.read(&context, TimeStamp::MAX).ok()?;
         let (options, view) = (request.read_options(&context, 0), region_view(&read, Tier::Cache));
         let (encoded, credit) = (Vec::new(), INITIAL_CREDIT);
-        Some(TxnGetGroup { request, context, options, shard, read, view, encoded, credit, served: 0, now })
+        Some(TxnGetGroup {
+            request,
+            context,
+            options,
+            shard,
+            read,
+            view,
+            encoded,
+            credit,
+            served: 0,
+            found: (0, 0),
+            now,
+        })
     }
 
     /// Returns the encoded response. `may_copy` is asked with the size of the value.
@@ -142,6 +156,7 @@ impl TxnGetGroup {
         }
         self.now = executor::now();
         (tracker.keys, tracker.bytes) = (value.is_some().into(), bytes as u64);
+        self.found = (self.found.0 + tracker.keys, self.found.1 + tracker.bytes);
         self.shard.record_read(RegionId(self.context.region_id), tracker.keys, tracker.bytes);
         let (details, quota) = (Details::new(DETAILS, tracker, self.now), &service.response_quota);
         let response = match value {

@@ -33,7 +33,7 @@ impl Request {
         (version, need_commit_ts): (u64, bool),
         keys: &[Bytes],
     ) -> Outcome<Vec<Option<FoundRow>>> {
-        let (service, deadline) = (self.service.clone(), self.deadline_of(context));
+        let (service, deadline, origin) = (self.service.clone(), self.deadline_of(context), self.origin.nested());
         let regions = service.host.node.resources.region_directory.find_all(keys.iter().map(|key| key::encode(key)));
         let mut groups = BTreeMap::<RegionId, Vec<usize>>::new();
         for (position, region) in regions.into_iter().enumerate() {
@@ -46,7 +46,7 @@ impl Request {
             let context = Some(Context { region_id: region.0, peer: None, term: 0, ..context.clone() });
             let keys = positions.iter().map(|position| keys[*position].clone()).collect();
             let request = rpc::encode(&kv::BatchGetRequest { context, keys, version, need_commit_ts });
-            let response = service.call(command::LOOK_UP_ROWS, request, executor::now(), deadline).await;
+            let response = service.call(command::LOOK_UP_ROWS, request, executor::now(), deadline, origin).await;
             // A copy, because the response quota expects a response to be freed without waiting for that quota.
             let response = response.map(|response| Bytes::copy_from_slice(&response)).unwrap_or_default();
             received.update(|bytes| bytes + response.len());

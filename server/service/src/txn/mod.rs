@@ -165,6 +165,7 @@ impl Request {
     fn record_keys_read(&mut self, context: &Context, keys: u64, bytes: u64) {
         self.tracker.keys += keys;
         self.tracker.bytes += bytes;
+        self.account.charge_read(keys, bytes);
         if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
             shard.record_read(RegionId(context.region_id), keys, bytes);
         }

@@ -144,13 +144,13 @@ impl Request {
             return result;
         }
         // A task of its own, so that a client's disconnect cannot release the latches between the read and the write.
-        let mut inner = Request::new(self.service.clone(), self.deadline, self.tracker);
+        let mut inner = self.fork();
         let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
             let charged = inner.tracker.offloaded;
             inner.service.metrics.tikv().start_command();
             let (result, busy) = with_busy_time(std::pin::pin!(inner.run(job, work))).await;
             inner.service.metrics.tikv().finish_command();
-            inner.tracker.offloaded += busy;
+            inner.record_offloaded(busy);
             if let Some(limit) = limit {
                 limit.charge_write(executor::now(), inner.tracker.offloaded - charged);
             }

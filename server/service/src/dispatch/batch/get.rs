@@ -18,11 +18,13 @@ use crate::TikvService;
 use crate::dispatch::burst::Burst;
 use crate::raw::read::cache_row;
 use crate::request::{Request, region_view};
+use crate::shared::Usage;
+use crate::state::meter::Marks;
 use crate::txn::TxnGetGroup;
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
 use shard::read::lacks_lease;
-use shard::{KeyKind, RegionRead, Shard};
+use shard::{KeyKind, Origin, RegionRead, Shard};
 
 /// Field numbers of `kvrpcpb.RawGetRequest` (`KEY`, `CF`) and `RawGetResponse` (`VALUE`).
 const CONTEXT: u32 = 1;
@@ -34,17 +36,35 @@ const INITIAL_CREDIT: u32 = 3;
 
 impl TikvService {
     /// Returns each get's response in order, or `None` if it must be served individually. `get` extracts the body
-    /// and the time of arrival.
+    /// and the time of arrival, and `origin` the client.
     pub(crate) fn get_group<T>(
         self: &Rc<Self>,
         tag: u32,
         gets: &RequestGroup<T>,
         get: impl Fn(&T) -> (&Bytes, Instant),
+        origin: impl Fn(&T) -> Origin,
         burst: &Burst,
     ) -> Vec<Option<Bytes>> {
-        let arrived = get(&gets.requests[0]).1;
+        let (first, arrived) = get(&gets.requests[0]);
+        // The groups read the clock anyway.
+        let charge = |context: &Context,
+                      (started, ended): (Instant, Instant),
+                      (read_keys, read_bytes),
+                      responses: &[Option<Bytes>]| {
+            let cpu_nanos = ended.0.saturating_sub(started.0);
+            let mut usage = Usage { cpu_nanos, read_keys, read_bytes, ..Usage::default() };
+            for (request, response) in gets.requests.iter().zip(responses) {
+                if let Some(response) = response {
+                    usage.requests += 1;
+                    usage.request_bytes += get(request).0.len() as u64;
+                    usage.response_bytes += response.len() as u64;
+                }
+            }
+            self.meter.charge_group((Marks::of(tag, context), first), &gets.requests, origin, &usage);
+        };
         if tag == tag::GET {
-            let may_start = burst.may_continue(executor::now());
+            let started = executor::now();
+            let may_start = burst.may_continue(started);
             let mut group = may_start.then(|| TxnGetGroup::new(self, &gets.context, arrived)).flatten();
             let respond = |(body, arrived)| {
                 group.as_mut().filter(|group| burst.may_continue(group.now))?.get(
@@ -54,7 +74,11 @@ impl TikvService {
                     |bytes| burst.charge(bytes),
                 )
             };
-            return gets.requests.iter().map(get).map(respond).collect();
+            let responses: Vec<_> = gets.requests.iter().map(&get).map(respond).collect();
+            if let Some(group) = group.as_ref().filter(|_| self.meter.is_on()) {
+                charge(&group.context, (started, group.now), group.found, &responses);
+            }
+            return responses;
         }
         let Some(mut shared_read) = SharedRead::new(self, &gets.context, arrived) else {
             return vec![None; gets.requests.len()];
@@ -66,7 +90,11 @@ impl TikvService {
         shared_read.shard.record_read(region, tracker.keys, tracker.bytes);
         shared_read.shard.record_shared_reads(region, shared);
         self.metrics.shared_reads.update(|before| before + shared);
-        shared_read.request.observe(tag::RAW_GET, served, executor::now());
+        let now = executor::now();
+        shared_read.request.observe(tag::RAW_GET, served, now);
+        if self.meter.is_on() {
+            charge(&shared_read.context, (tracker.started, now), (tracker.keys, tracker.bytes), &responses);
+        }
         responses
     }
 }

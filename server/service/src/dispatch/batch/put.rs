@@ -1,5 +1,7 @@
 //! Raw puts that share one write. If any put or the region fails a check, nothing is written.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::rc::Rc;
 
 use base::Instant;
@@ -13,11 +15,13 @@ use super::RequestGroup;
 use crate::TikvService;
 use crate::raw::write::put_change;
 use crate::request::Request;
+use crate::shared::Usage;
+use crate::state::meter::{Marks, Timer};
 use crate::state::metrics::count;
 use crate::types::response::{CommandError, Outcome};
 use crate::types::tracker::Tracker;
 use crate::types::undetermined;
-use shard::RegionError;
+use shard::{Origin, RegionError};
 
 /// A `kvrpcpb.RawPutRequest` without its context, which is decoded once per group.
 #[derive(Debug, Default, PartialEq)]
@@ -49,11 +53,13 @@ impl Put<'_> {
 
 impl TikvService {
     /// Writes the group in one proposal and returns the response that all its puts share. Returns `None` if nothing was
-    /// written; the caller then serves each put individually. `put` extracts the body of a request.
+    /// written; the caller then serves each put individually. `put` extracts the body of a request, and `origin`
+    /// its client.
     pub(crate) async fn put_group<T>(
         self: &Rc<Self>,
         puts: &RequestGroup<T>,
         put: impl Fn(&T) -> &Bytes,
+        origin: impl Fn(&T) -> Origin,
         arrived: Instant,
     ) -> Option<Bytes> {
         let context = Context::decode(puts.context.clone()).ok()?;
@@ -64,7 +70,17 @@ impl TikvService {
         let _permit = self.request_quota.acquire(puts.bytes).await.ok()?;
         let tracker = Tracker { arrived, started: executor::now(), ..Tracker::default() };
         let mut request = Request::new(self.clone(), None, tracker);
-        let response = match request.put_all(&context, &decoded).await {
+        let mut cpu_nanos = 0;
+        let written = {
+            let mut write = pin!(request.put_all(&context, &decoded));
+            poll_fn(|cx| {
+                let (timer, poll) = (self.meter.start_timer(), write.as_mut().poll(cx));
+                cpu_nanos += timer.map_or(0, Timer::stop);
+                poll
+            })
+            .await
+        };
+        let response = match written {
             // A successful response has no fields set.
             Ok(()) => Bytes::new(),
             Err(CommandError::Region(RegionError::Undetermined)) => {
@@ -75,6 +91,14 @@ impl TikvService {
         };
         self.admission.record_replication(puts.requests.len(), &request.tracker);
         request.observe(tag::RAW_PUT, puts.requests.len(), executor::now());
+        if self.meter.is_on() {
+            let (requests, request_bytes) = (decoded.len() as u64, puts.bytes as u64);
+            let write_bytes = decoded.iter().map(|put| (put.key.len() + put.value.len()) as u64).sum();
+            let usage =
+                Usage { cpu_nanos, requests, write_keys: requests, write_bytes, request_bytes, ..Usage::default() };
+            let marks = Marks::of(tag::RAW_PUT, &context);
+            self.meter.charge_group((marks, put(&puts.requests[0])), &puts.requests, origin, &usage);
+        }
         Some(response)
     }
 }

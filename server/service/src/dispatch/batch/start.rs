@@ -22,7 +22,7 @@ use crate::state::intake::{Intake, Received};
 use crate::state::metrics::count;
 use crate::types::response::{encode_region_error, text_error};
 use crate::types::{command, errors, undetermined};
-use shard::{RegionError, RemoteResponse, RequestTimes};
+use shard::{RegionError, RemoteResponse};
 
 /// Maximum number of commands that are routed and grouped together. Clients send as many in one message.
 const SLICE_COMMANDS: usize = 128;
@@ -98,8 +98,7 @@ fn admit(stream: &Stream, Received { command, header, arrived }: &Received, now:
 
 /// Returns whether a command may start in the ordinary way. Otherwise it is refused, or served by a task of its own.
 fn authorize(stream: &Rc<Stream>, caller: &Rc<net::Caller>, Received { command, arrived, .. }: &Received) -> bool {
-    let (id, tag, times) =
-        (command.id, command.tag, RequestTimes { arrived: *arrived, queued: *arrived, deadline: None });
+    let (id, tag, times) = (command.id, command.tag, stream.times(*arrived));
     match (Call { service: &stream.service, caller, tag, body: &command.body, times }).check(batch_command(tag)) {
         Verdict::Allowed => return true,
         Verdict::Refused(reason) => stream.respond_with_result(id, tag, refusal::response(tag, reason)),
@@ -170,7 +169,7 @@ fn respond_malformed(stream: &Stream, command: &Command, reason: &str) {
 /// Runs a command on this core.
 fn start_local(stream: &Rc<Stream>, Received { command, header, arrived }: Received) {
     let (tag, body, owner) = (command.tag, command.body.clone(), stream.clone());
-    let times = RequestTimes { arrived, queued: arrived, deadline: None };
+    let times = stream.times(arrived);
     let respond = move |result| finish(&owner, command, result, arrived);
     stream.service.start((tag, body, &header.unwrap_or_default()), times, stream.cancellation_of(tag), respond);
 }
@@ -181,7 +180,7 @@ fn start_puts(stream: &Rc<Stream>, puts: RequestGroup<Received>) {
     let in_flight = stream.service.admission.track(tag::RAW_PUT, &header.unwrap_or_default(), puts.requests.len());
     let stream = stream.clone();
     executor::spawn_local(Class::Foreground, async move {
-        let response = stream.service.put_group(&puts, |put| &put.command.body, arrived).await;
+        let response = stream.service.put_group(&puts, |put| &put.command.body, |_| stream.origin, arrived).await;
         drop(in_flight);
         for put in puts.requests {
             match &response {
@@ -195,7 +194,8 @@ fn start_puts(stream: &Rc<Stream>, puts: RequestGroup<Received>) {
 /// Serves gets of one kind on this core from one snapshot, and the remaining ones individually.
 fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Received>, burst: &Burst) {
     let tag = gets.requests[0].command.tag;
-    let responses = stream.service.get_group(tag, &gets, |get| (&get.command.body, get.arrived), burst);
+    let responses =
+        stream.service.get_group(tag, &gets, |get| (&get.command.body, get.arrived), |_| stream.origin, burst);
     for (get, response) in gets.requests.into_iter().zip(responses) {
         match response {
             Some(response) => stream.respond(get.command.id, tag, response),
@@ -213,7 +213,7 @@ fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, 
         }
     };
     let Command { id, tag, body } = command;
-    let times = RequestTimes { arrived, queued: arrived, deadline: None };
+    let times = stream.times(arrived);
     if let Err(shard::Overloaded(body)) =
         stream.service.host.forward(core, (tag, body), times, stream.cancellation_of(tag), on_response)
     {
@@ -238,7 +238,7 @@ fn retry(stream: &Rc<Stream>, command: Command, arrived: Instant) {
     executor::spawn_local(Class::Foreground, async move {
         executor::sleep(Duration::from_millis(1)).await;
         let Command { id, tag, body } = command;
-        let call = stream.service.call(tag, body, arrived, None);
+        let call = stream.service.call(tag, body, arrived, None, stream.origin);
         if let Some(result) = unless_cancelled(stream.cancellation_of(tag), call).await {
             stream.respond_with_result(id, tag, result);
         }

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use executor::{Class, Notify, Task};
 use proto::rpc::{Code, LocalFuture, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, StoreStatus, tag};
+use shard::{Origin, RequestTimes};
 
 use super::start::{start_single, start_slice};
 use crate::TikvService;
@@ -48,6 +49,7 @@ pub(super) struct Stream {
     pub(super) service: Rc<TikvService>,
     /// The user, if its commands must be authorized.
     pub(super) caller: Option<Rc<net::Caller>>,
+    pub(super) origin: Origin,
     responses: RefCell<VecDeque<Command>>,
     response_ready: Notify,
     capacity_freed: Notify,
@@ -89,6 +91,11 @@ impl Stream {
         }
     }
 
+    /// Returns the times of a command that was read at `arrived`.
+    pub(super) fn times(&self, arrived: Instant) -> RequestTimes {
+        RequestTimes { arrived, queued: arrived, deadline: None, origin: self.origin }
+    }
+
     pub(super) fn cancellation_of(&self, tag: u32) -> Option<Cancellation> {
         command::is_long_read(tag).then(|| self.cancellation.clone())
     }
@@ -114,6 +121,7 @@ impl Stream {
 pub(crate) async fn serve(
     service: Rc<TikvService>,
     caller: Option<Rc<net::Caller>>,
+    origin: Origin,
     inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
@@ -122,6 +130,7 @@ pub(crate) async fn serve(
         cancellation: client.0.clone(),
         service,
         caller,
+        origin,
         responses: RefCell::default(),
         response_ready: Notify::new(),
         capacity_freed: Notify::new(),
