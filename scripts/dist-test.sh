@@ -57,7 +57,7 @@ check_cluster() {
 check_profile() {
   local reader status
   status=$(basalt ctl stores | awk 'NR == 2 { print $3 }')
-  PPROF_TMPDIR=$work "$work/pprof" -top -nodefraction=0 "http://$status/debug/pprof/profile?seconds=2&frequency=999" >"$work/profile.log" &
+  PPROF_TMPDIR=$work "$work/pprof" -top -nodefraction=0 -timeout=60 "http://$status/debug/pprof/profile?seconds=2&frequency=999" >"$work/profile.log" &
   reader=$!
   while kill -0 "$reader" 2>/dev/null; do
     basalt ctl put probe 1 || return

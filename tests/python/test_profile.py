@@ -57,7 +57,7 @@ def test_go_tool_pprof_shows_the_functions_of_a_node_and_of_pd(cluster, key, tmp
 
     def shows(address, crate):
         url = f"{address}{PROFILE}?seconds=1&frequency=999"
-        command = ["go", "tool", "pprof", "-top", "-nodefraction=0", url]
+        command = ["go", "tool", "pprof", "-top", "-nodefraction=0", "-timeout=120", url]
         environment = {**os.environ, "PPROF_TMPDIR": str(tmp_path)}
         done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600, check=False)
         assert done.returncode == 0 and "Type: cpu" in done.stdout, done.stderr
