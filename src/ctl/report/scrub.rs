@@ -69,7 +69,7 @@ fn field(name: &str, value: &str) -> String {
 
 fn hide_urls_and_marks(text: &str) -> String {
     let text = MARKED.replace_all(text, HIDDEN);
-    URL_QUERY.replace_all(&URL_USER.replace_all(&text, "://?@"), "${1}?").into_owned()
+    URL_QUERY.replace_all(&URL_USER.replace_all(&text, "://*@"), "${1}?").into_owned()
 }
 
 /// Passes each text to `scrub` with the name of its field, unless that name hides it.
@@ -141,7 +141,7 @@ mod tests {
                 "2026-01-02T03:04:05.6Z  WARN pd: bad value ? key=? token=?",
             ),
             (r#"net: cut short "a x=b"#, "net: cut short ?"),
-            ("backup: s3://b/p?secret=abc and mysql://root:a/b@db failed", "backup: s3://b/p? and mysql://?@db failed"),
+            ("backup: s3://b/p?secret=abc and mysql://root:a/b@db failed", "backup: s3://b/p? and mysql://*@db failed"),
             ("byte index 9 is out of bounds of `word`", "byte index 9 is out of bounds of ?"),
             (
                 r#"{"fields":{"key":"word","message":"at [1, 2] and ‹31›","region":7}}"#,
@@ -166,7 +166,7 @@ mod tests {
         let expected = json!({
             "regions": [{ "start_key": "", "end_key": "?", "approximate_keys": 4, "key": "?" }],
             "schedulers-v2": [{ "type": "scatter-range", "args": ["?", "?"] }],
-            "master-key": { "type": "kms", "access-key": "?", "client-secret": "?", "url": "https://?@host/?" },
+            "master-key": { "type": "kms", "access-key": "?", "client-secret": "?", "url": "https://*@host/?" },
             "max-key-size": "8KiB",
             "labels": labels,
         });
