@@ -31,7 +31,7 @@ pub enum Command {
     Pd(PdArgs),
     /// Inspect and administer a running cluster, or check the Raft logs of a stopped node.
     Ctl(CtlArgs),
-    /// Back up raw or transactional keys to a directory or S3, or verify a backup.
+    /// Back up raw or transactional keys to a directory or a bucket, or verify a backup.
     Backup(Box<crate::backup::BackupArgs>),
     /// Restore a backup of raw or transactional keys.
     Restore(Box<crate::backup::RestoreArgs>),

@@ -11,7 +11,7 @@ use crate::{Error, Result};
 /// The longest metadata file. It suffices for millions of data files, and S3 takes it in one request.
 pub(crate) const METADATA_BYTES_MAX: usize = 4 << 30;
 
-/// A directory or an S3 prefix with one backup. `Display` gives its URL without secrets.
+/// A directory or a prefix of a bucket with one backup. `Display` gives its URL without secrets.
 #[derive(derive_more::Display)]
 #[display("{storage}")]
 pub struct Archive {
@@ -30,7 +30,7 @@ impl Archive {
     pub async fn open(url: &str, key: Option<Bytes>) -> Result<Archive> {
         let mut backend = external_storage::parse_url(url)?;
         if matches!(backend.backend, Some(Backend::Noop(_))) {
-            return Err(Error::Invalid("noop storage keeps no files; use a directory or S3".into()));
+            return Err(Error::Invalid("noop storage keeps no files; use a directory or a bucket".into()));
         }
         external_storage::add_env_credentials(&mut backend);
         let method = match key.as_ref().map(Bytes::len) {

@@ -121,7 +121,8 @@ pub struct RestoreArgs {
 
 #[derive(clap::Args)]
 pub(super) struct StorageArgs {
-    /// Place of the backup: a directory that all nodes share, or s3://bucket/prefix.
+    /// Place of the backup: a directory that all nodes share, s3://bucket/prefix, gcs://bucket/prefix or
+    /// azure://container/prefix.
     // An `Option`, because `backup verify` leaves the flag of `backup` unset.
     #[arg(short, long, value_name = "URL", required = true)]
     storage: Option<String>,

@@ -11,10 +11,6 @@ use toml::Value;
 use super::keys::KEYS;
 use super::{Config, spelling};
 
-const MASTER_KEY_SECTIONS: [&str; 2] = ["security.encryption.master-key", "security.encryption.previous-master-key"];
-/// TiKV's KMS vendors other than AWS, each of which has a table in a master key.
-const OTHER_VENDORS: [&str; 3] = ["azure", "gcp", "gcp_v2"];
-
 /// Returns the tables that hold security keys.
 fn sections() -> BTreeSet<&'static str> {
     let keys = KEYS.iter().map(|known| known.name).filter(|name| is_security_key(name));
@@ -34,14 +30,6 @@ pub(super) fn is_unknown_section(key: &str) -> bool {
 pub(super) fn unknown(key: &str) -> anyhow::Error {
     if sections().contains(key) {
         return anyhow!("{key} must be a table");
-    }
-    let in_master_key = MASTER_KEY_SECTIONS.iter().find_map(|section| key.strip_prefix(section)?.strip_prefix('.'));
-    if let Some(vendor) =
-        in_master_key.and_then(|rest| rest.split('.').next()).filter(|name| OTHER_VENDORS.contains(name))
-    {
-        return anyhow!(
-            "{key} is for the KMS of \"{vendor}\", but only that of \"aws\" is supported; use that, or a key file"
-        );
     }
     let keys = KEYS.iter().map(|known| known.name).filter(|name| is_security_key(name));
     let candidates: Vec<String> = keys.chain(sections()).map(str::to_owned).collect();

@@ -68,7 +68,7 @@ def test_a_log_is_written_and_restored_with_a_kms_key(start, cluster, kms, tmp_p
 
     assert "the key is missing or wrong" in apply()
     assert "the key is missing or wrong" in apply(master_key(kms, other))
-    assert 'vendor "azure" is not supported' in apply(master_key(kms, right, "azure"))
+    assert 'vendor "ibm" is not supported' in apply(master_key(kms, right, "ibm"))
     assert read(cluster, key) == {}
     assert not apply(master_key(kms, other), master_key(kms, right))
     assert read(cluster, key) == {key: b"the value"}

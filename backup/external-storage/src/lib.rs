@@ -1,4 +1,4 @@
-//! Backup files in directories and S3, and their encryption.
+//! Backup files in directories, S3, Google Cloud Storage and Azure Blob Storage, and their encryption.
 //!
 //! [`Storage`] is the entry point. Its futures must be awaited on a core of `executor`. Outside the simulator, all
 //! I/O, hashing and encryption run on this crate's own low-priority threads, which start at first use. Files move in
@@ -8,18 +8,22 @@
 //!   storage, transfer   the asynchronous interface; checked and decrypted downloads
 //!   uploader            encrypted and hashed writes
 //!   threads             runs blocking calls off the cores
-//!   local, s3, noop     the blocking implementations of `backend`
+//!   local, cloud, noop  the blocking implementations of `backend`
+//!   s3, gcs, azure      the providers' settings and requests, for `cloud`
 //!   sim                 replaces the threads and all kinds of storage in the simulator
 //!   location, cipher    storage URLs; AES-CTR
 //!   master_key          wraps the data keys of log backups
-//!   kms                 a blocking client of AWS KMS, which needs no core
+//!   kms                 blocking clients of the providers' KMS, which need no core
 //! ```
 //!
 //! No error, log line or `Debug` output of this crate has a key or token.
 
+mod azure;
 mod backend;
 mod cipher;
+mod cloud;
 mod error;
+mod gcs;
 mod kms;
 mod local;
 mod location;
@@ -35,7 +39,7 @@ mod uploader;
 pub use backend::{Entry, Span};
 pub use cipher::{Cipher, IV_BYTES, random_iv};
 pub use error::{Error, ErrorKind, Result};
-pub use kms::{KmsConfig, KmsError};
+pub use kms::{Kms, KmsConfig, KmsError, Wrapped};
 pub use location::{add_env_credentials, parse_url, public_url};
 pub use master_key::{MasterKey, WrappingKey};
 pub use storage::{Listing, Reader, Storage, Writer};

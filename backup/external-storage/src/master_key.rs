@@ -1,6 +1,6 @@
 //! Master keys, which wrap data keys with AES-256-GCM in TiKV's format.
 //!
-//! A key file holds the wrapping key itself. AWS KMS generates a wrapping key for each writer, and the ciphertext of that
+//! A key file holds the wrapping key itself. With a KMS, each writer has a wrapping key of its own, and the ciphertext of that
 //! key is stored beside each data key.
 
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ use proto::encryptionpb::master_key::Backend;
 use proto::encryptionpb::{self as pb, EncryptedContent};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-use crate::{Error, KmsConfig, Result, random_iv, threads};
+use crate::{Error, Kms, Result, Wrapped, random_iv, threads};
 
 /// More than a key file has.
 const FILE_BYTES_MAX: u64 = 128;
@@ -24,7 +24,8 @@ const IV: &str = "iv";
 const TAG: &str = "aes_gcm_tag";
 const KMS_VENDOR: &str = "kms_vendor";
 const KMS_CIPHERTEXT: &str = "kms_ciphertext_key";
-const AWS: &str = "AWS";
+/// Not in TiKV's files, and ignored by it.
+const KMS_KEY_VERSION: &str = "kms_key_version";
 
 const RECOVERED_MAX: usize = 256;
 /// A revocation in KMS takes effect after this time.
@@ -35,8 +36,8 @@ static RECOVERED: Mutex<VecDeque<Recovered>> = Mutex::new(VecDeque::new());
 
 struct Recovered {
     /// With the credentials, so that a request never gets a key that KMS gave to another.
-    config: KmsConfig,
-    ciphertext: Bytes,
+    kms: Kms,
+    wrapped: Wrapped,
     /// `None` if another KMS key made the ciphertext.
     key: Option<[u8; 32]>,
     at: Instant,
@@ -47,36 +48,37 @@ pub struct MasterKey(Source);
 
 enum Source {
     File([u8; 32]),
-    Kms(Box<KmsConfig>),
+    Kms(Box<Kms>),
 }
 
 /// The key with which a writer wraps its data keys.
 pub struct WrappingKey {
     key: [u8; 32],
-    kms_ciphertext: Option<Bytes>,
+    /// The vendor, and what recovers the key.
+    in_kms: Option<(&'static str, Wrapped)>,
 }
 
 impl MasterKey {
     /// Reads the key file that `config` names. Makes no call of KMS.
     ///
     /// # Errors
-    /// The file is unreadable or malformed, or the key is in a KMS other than that of AWS.
+    /// The file is unreadable or malformed, or the settings of the KMS are.
     pub async fn load(config: &pb::MasterKey) -> Result<MasterKey> {
         match config.backend.clone() {
             Some(Backend::File(file)) => Ok(MasterKey(Source::File(read_key_file(file.path).await?))),
-            Some(Backend::Kms(kms)) => Ok(MasterKey(Source::Kms(Box::new(kms_config(kms)?)))),
-            _ => Err(Error::invalid("a master key must be in a file or in AWS KMS; use local:/// or aws-kms:///")),
+            Some(Backend::Kms(kms)) => Ok(MasterKey(Source::Kms(Box::new(Kms::new(&kms)?)))),
+            _ => Err(Error::invalid("a master key must be in a file or in a KMS")),
         }
     }
 
     /// Returns the file's key, or a new one from KMS.
     pub async fn wrapping_key(&self) -> Result<WrappingKey> {
         match &self.0 {
-            Source::File(key) => Ok(WrappingKey { key: *key, kms_ciphertext: None }),
-            Source::Kms(config) => {
-                let config = config.clone();
-                let (key, ciphertext) = threads::run(move || Ok(config.generate_data_key()?)).await?;
-                Ok(WrappingKey { key, kms_ciphertext: Some(ciphertext.into()) })
+            Source::File(key) => Ok(WrappingKey { key: *key, in_kms: None }),
+            Source::Kms(kms) => {
+                let (kms, vendor) = (kms.clone(), kms.vendor());
+                let (key, wrapped) = threads::run(move || Ok(kms.generate_data_key()?)).await?;
+                Ok(WrappingKey { key, in_kms: Some((vendor, wrapped)) })
             }
         }
     }
@@ -86,10 +88,13 @@ impl MasterKey {
     /// # Errors
     /// KMS is unreachable, denies access or cannot use the key.
     pub async fn decrypt(&self, wrapped: &EncryptedContent) -> Result<Option<Bytes>> {
-        let is_from_aws = wrapped.metadata.get(KMS_VENDOR).is_some_and(|vendor| vendor == AWS);
+        let text = |name| wrapped.metadata.get(name).map(|value| String::from_utf8_lossy(value)).unwrap_or_default();
         let key = match (&self.0, wrapped.metadata.get(KMS_CIPHERTEXT)) {
             (Source::File(key), _) => Some(*key),
-            (Source::Kms(config), Some(ciphertext)) if is_from_aws => recover(config, ciphertext).await?,
+            (Source::Kms(kms), Some(ciphertext)) if text(KMS_VENDOR).eq_ignore_ascii_case(kms.vendor()) => {
+                recover(kms, Wrapped { ciphertext: ciphertext.to_vec(), key_version: text(KMS_KEY_VERSION).into() })
+                    .await?
+            }
             (Source::Kms(_), _) => None,
         };
         Ok(key.and_then(|key| open(&key, wrapped)))
@@ -104,8 +109,9 @@ impl WrappingKey {
         let seal = |nonce| key.seal_in_place_separate_tag(nonce, Aad::empty(), &mut content);
         let tag = Nonce::try_assume_unique_for_key(&iv).and_then(seal).map_err(Error::invalid)?;
         let mut metadata = vec![("method", "aes256-gcm".into()), (IV, iv), (TAG, Bytes::copy_from_slice(tag.as_ref()))];
-        if let Some(ciphertext) = &self.kms_ciphertext {
-            metadata.extend([(KMS_VENDOR, AWS.into()), (KMS_CIPHERTEXT, ciphertext.clone())]);
+        if let Some((vendor, Wrapped { ciphertext, key_version })) = self.in_kms.clone() {
+            metadata.extend([(KMS_VENDOR, vendor.into()), (KMS_CIPHERTEXT, ciphertext.into())]);
+            metadata.extend((!key_version.is_empty()).then(|| (KMS_KEY_VERSION, key_version.into())));
         }
         let metadata = metadata.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         Ok(EncryptedContent { metadata, content: content.into(), ..Default::default() })
@@ -131,15 +137,6 @@ async fn read_key_file(path: String) -> Result<[u8; 32]> {
     threads::run(read).await.map_err(|error| error.context(failure))
 }
 
-fn kms_config(kms: pb::MasterKeyKms) -> Result<KmsConfig> {
-    let pb::MasterKeyKms { vendor, key_id, region, endpoint, aws_kms, .. } = kms;
-    if !vendor.is_empty() && !vendor.eq_ignore_ascii_case(AWS) {
-        return Err(Error::invalid(format!("the KMS vendor {vendor:?} is not supported; use AWS KMS or a key file")));
-    }
-    let pb::AwsKms { access_key, secret_access_key } = aws_kms.unwrap_or_default();
-    Ok(KmsConfig { key_id, region, endpoint, access_key, secret_access_key })
-}
-
 /// Returns the recovered keys that have not expired.
 fn recovered() -> MutexGuard<'static, VecDeque<Recovered>> {
     let (mut keys, now) = (RECOVERED.lock().unwrap_or_else(PoisonError::into_inner), executor::now());
@@ -147,12 +144,12 @@ fn recovered() -> MutexGuard<'static, VecDeque<Recovered>> {
     keys
 }
 
-async fn recover(config: &KmsConfig, ciphertext: &Bytes) -> Result<Option<[u8; 32]>> {
-    if let Some(known) = recovered().iter().find(|known| known.ciphertext == ciphertext && known.config == *config) {
+async fn recover(kms: &Kms, wrapped: Wrapped) -> Result<Option<[u8; 32]>> {
+    if let Some(known) = recovered().iter().find(|known| known.wrapped == wrapped && known.kms == *kms) {
         return Ok(known.key);
     }
-    let (kms, blob) = (config.clone(), ciphertext.clone());
-    let key = threads::run(move || match kms.decrypt(&blob) {
+    let (client, blob) = (kms.clone(), wrapped.clone());
+    let key = threads::run(move || match client.decrypt(&blob) {
         Err(error) if error.is_wrong_key() => Ok(None),
         key => Ok(Some(key?)),
     })
@@ -161,6 +158,6 @@ async fn recover(config: &KmsConfig, ciphertext: &Bytes) -> Result<Option<[u8; 3
     if keys.len() == RECOVERED_MAX {
         keys.pop_front();
     }
-    keys.push_back(Recovered { config: config.clone(), ciphertext: ciphertext.clone(), key, at: executor::now() });
+    keys.push_back(Recovered { kms: kms.clone(), wrapped, key, at: executor::now() });
     Ok(key)
 }

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use proto::backup::{StorageBackend, storage_backend};
+use proto::backup::StorageBackend;
+use proto::backup::storage_backend::Backend as Kind;
 
 use crate::backend::{Backend, Entry, Name, Sink, Source, Span};
+use crate::cloud::Prefixed;
 use crate::local::Local;
 use crate::noop::Noop;
-use crate::s3::Bucket;
 use crate::threads::{self, Remote};
-use crate::{Error, ErrorKind, Result, location, sim};
+use crate::{Error, ErrorKind, Result, azure, gcs, location, s3, sim};
 
 /// The most entries in a page of a [`Listing`].
 const PAGE_ENTRIES: usize = 1000;
@@ -28,27 +29,37 @@ const DELETES_IN_FLIGHT: usize = 16;
 pub struct Storage {
     backend: Arc<dyn Backend>,
     url: Arc<str>,
+    store_separator: char,
 }
 
 impl Storage {
     /// Checks the settings of `backend`. Makes no request, and creates no directory before the first write.
     ///
-    /// S3 settings without keys use this process's AWS environment variables, or else its role.
+    /// Settings without credentials use this process's environment variables, or else the identity of its machine.
     pub async fn open(backend: &StorageBackend) -> Result<Storage> {
         let backend = backend.backend.clone().ok_or_else(|| Error::invalid("the request names no storage"))?;
         let url: Arc<str> = location::display(&backend).into();
+        let store_separator = if matches!(backend, Kind::Gcs(_) | Kind::AzureBlobStorage(_)) { '_' } else { '/' };
         if sim::is_active() {
-            return Ok(Storage { backend: Arc::new(sim::Directory(url.to_string())), url });
+            return Ok(Storage { backend: Arc::new(sim::Directory(url.to_string())), url, store_separator });
         }
         let opened = threads::run(move || -> Result<Arc<dyn Backend>> {
-            match backend {
-                storage_backend::Backend::Local(local) => Ok(Arc::new(Local::new(&local.path)?)),
-                storage_backend::Backend::S3(s3) => Ok(Arc::new(Bucket::open(s3)?)),
-                storage_backend::Backend::Noop(_) => Ok(Arc::new(Noop)),
-                _ => Err(location::unsupported()),
-            }
+            Ok(match backend {
+                Kind::Local(local) => Arc::new(Local::new(&local.path)?),
+                Kind::S3(s3) => Arc::new(Prefixed::new(&s3.prefix, s3::Client::open(s3.clone())?)?),
+                Kind::Gcs(gcs) => Arc::new(Prefixed::new(&gcs.prefix, gcs::Client::open(&gcs)?)?),
+                Kind::AzureBlobStorage(azure) => Arc::new(Prefixed::new(&azure.prefix, azure::Client::open(&azure)?)?),
+                Kind::Noop(_) => Arc::new(Noop),
+                Kind::Hdfs(_) | Kind::CloudDynamic(_) => return Err(location::unsupported()),
+            })
         });
-        Ok(Storage { backend: opened.await.map_err(|error| error.context(format!("cannot use {url}")))?, url })
+        let backend = opened.await.map_err(|error| error.context(format!("cannot use {url}")))?;
+        Ok(Storage { backend, url, store_separator })
+    }
+
+    /// Returns what follows the store's ID in the name of a backup's data file, as in TiKV.
+    pub fn store_separator(&self) -> char {
+        self.store_separator
     }
 
     /// Writes a whole file, replacing any file of that name.
@@ -116,7 +127,7 @@ impl Storage {
         self.list_in(Span::default()).await
     }
 
-    /// Lists the files of `span`. With S3, the requests do not depend on the number of other files.
+    /// Lists the files of `span`. In a bucket, the requests do not depend on the number of other files.
     pub async fn list_in(&self, span: Span) -> Result<Listing> {
         let (backend, failure) = (self.backend.clone(), format!("cannot list {self}"));
         let open = move || -> Result<_> {

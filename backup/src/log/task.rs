@@ -119,8 +119,15 @@ async fn plan(cluster: &Cluster, archive: &Archive, selection: &Selection, progr
         ApiVersion::V1 => progress.note("note: under API V1, the log has only transactional keys, and no raw ones"),
         ApiVersion::V2 => {}
     }
-    if matches!(&archive.backend.backend, Some(Backend::S3(s3)) if !s3.session_token.is_empty()) {
-        progress.note("warning: the task keeps these temporary S3 credentials, so renew them in time with `basalt backup log update`");
+    let temporary = match &archive.backend.backend {
+        Some(Backend::S3(s3)) if !s3.session_token.is_empty() => Some("S3"),
+        Some(Backend::AzureBlobStorage(azure)) if !azure.access_sig.is_empty() || azure.endpoint.contains('?') => {
+            Some("Azure")
+        }
+        _ => None,
+    };
+    if let Some(provider) = temporary {
+        progress.note(&format!("warning: the task keeps these temporary {provider} credentials, so renew them in time with `basalt backup log update`"));
     }
     let keyspace = cluster.keyspace(selection).await?;
     let raw = selection.range(Mode::Raw, cluster.api, keyspace)?.filter(|_| keyspace.is_some());

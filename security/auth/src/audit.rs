@@ -143,15 +143,21 @@ fn of_txn(txn: &etcd::TxnRequest) -> Vec<Action> {
     actions
 }
 
-/// Includes the host of an S3 endpoint, which decides who gets the data.
+/// Includes the host of an endpoint, which decides who gets the data.
 fn url(storage: Option<StorageBackend>) -> String {
+    let remote = |scheme: &str, bucket: &str, prefix: &str, endpoint: &str, provider: &str| {
+        let rest = endpoint.split_once("://").map_or(endpoint, |(_, rest)| rest);
+        let host = rest.split(['/', '?', '#']).next().and_then(|authority| authority.rsplit('@').next());
+        let host = host.filter(|host| !host.is_empty()).unwrap_or(provider);
+        format!("{scheme}://{bucket:.64}/{prefix:.100} at {host}")
+    };
     match storage.and_then(|storage| storage.backend) {
         Some(Backend::Local(local)) => format!("local://{}", local.path),
-        Some(Backend::S3(s3)) => {
-            let rest = s3.endpoint.split_once("://").map_or(&*s3.endpoint, |(_, rest)| rest);
-            let host = rest.split(['/', '?', '#']).next().and_then(|authority| authority.rsplit('@').next());
-            let host = host.filter(|host| !host.is_empty()).unwrap_or("AWS");
-            format!("s3://{:.64}/{:.100} at {host}", s3.bucket, s3.prefix)
+        Some(Backend::S3(s3)) => remote("s3", &s3.bucket, &s3.prefix, &s3.endpoint, "AWS"),
+        Some(Backend::Gcs(gcs)) => remote("gcs", &gcs.bucket, &gcs.prefix, &gcs.endpoint, "Google"),
+        Some(Backend::AzureBlobStorage(azure)) => {
+            let account = format!("the Azure account {:.24}", azure.account_name);
+            remote("azure", &azure.bucket, &azure.prefix, &azure.endpoint, account.trim_end())
         }
         Some(Backend::Noop(_)) => "noop://".into(),
         _ => "an unsupported storage".into(),

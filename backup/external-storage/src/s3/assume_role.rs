@@ -14,8 +14,8 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use url::{Url, form_urlencoded};
 
-use super::http::error_code;
-use super::retry::Transport;
+use crate::cloud::http::error_code;
+use crate::cloud::retry::Transport;
 use crate::{Error, ErrorKind, Result};
 
 /// The longest session that every role allows.

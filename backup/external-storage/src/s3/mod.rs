@@ -1,9 +1,7 @@
-//! Storage under a prefix of an S3 bucket.
+//! A bucket of S3.
 
 mod assume_role;
-mod http;
 mod profile;
-mod retry;
 mod service;
 mod settings;
 mod upload;
@@ -12,54 +10,51 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, TryStreamExt as _};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::aws::AmazonS3;
-use object_store::path::Path;
-use object_store::{
-    Attribute, Attributes, ClientOptions, HeaderMap, HeaderValue, ObjectStore, ObjectStoreExt, PutMode, PutOptions,
-    PutPayload,
-};
+use object_store::multipart::MultipartStore as _;
+use object_store::{ClientOptions, HeaderMap, HeaderValue, ObjectStore as _, ObjectStoreExt as _, PutMultipartOptions};
 use proto::backup::S3;
 
 use self::assume_role::AssumeRole;
-use self::http::Connector;
 pub(crate) use self::service::Service;
-pub(crate) use self::settings::{complete_from_env, process_env, validate};
-use self::upload::Upload;
-use crate::backend::{Backend, CHUNK_BYTES, Entry, Name, Sink, Source, Span};
+pub(crate) use self::settings::{complete_from_env, validate};
+use self::upload::Multipart;
+use crate::backend::{Entry, Source};
+use crate::cloud::http::Connector;
+use crate::cloud::settings::{Env, process_env};
+use crate::cloud::{Bucket, Head, Parts, objects};
 use crate::threads::block_on;
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// The last bucket that uses a role. A restore opens it for each file, and should fetch credentials only once.
-static WITH_ROLE: Mutex<Option<(S3, Arc<Bucket>)>> = Mutex::new(None);
+static WITH_ROLE: Mutex<Option<(S3, Arc<Client>)>> = Mutex::new(None);
 
-/// The clients for one bucket and prefix.
-pub(crate) struct Bucket {
+/// The clients for one bucket.
+pub(crate) struct Client {
     client: AmazonS3,
     /// The client for requests that create an object. It adds the ACL header, which S3 refuses in other requests.
     creator: AmazonS3,
     /// The client that uses `DeleteObjects`.
     deleter: AmazonS3,
-    attributes: Attributes,
-    prefix: Path,
+    storage_class: String,
 }
 
-impl Bucket {
+impl Client {
     /// Makes no request.
-    pub(crate) fn open(mut s3: S3) -> Result<Arc<Bucket>> {
+    pub(crate) fn open(mut s3: S3) -> Result<Arc<Client>> {
         complete_endpoint(&mut s3, &process_env)?;
         complete(&mut s3)?;
         if !s3.access_key.is_empty() && s3.role_arn.is_empty() {
-            return Bucket::new(&s3);
+            return Client::new(&s3);
         }
         match &mut *WITH_ROLE.lock().unwrap_or_else(PoisonError::into_inner) {
             Some((settings, bucket)) if *settings == s3 => Ok(bucket.clone()),
-            last => Bucket::new(&s3).inspect(|bucket| *last = Some((s3, bucket.clone()))),
+            last => Client::new(&s3).inspect(|bucket| *last = Some((s3, bucket.clone()))),
         }
     }
 
-    fn new(s3: &S3) -> Result<Arc<Bucket>> {
+    fn new(s3: &S3) -> Result<Arc<Client>> {
         let builder = settings::builder(s3, &process_env)?;
         let mut client = builder.clone().build()?;
         if !s3.role_arn.is_empty() {
@@ -75,90 +70,55 @@ impl Bucket {
         let builder = builder.with_credentials(client.credentials().clone());
         let deleter = builder.clone().with_disable_bulk_delete(false).build()?;
         let creator = builder.with_client_options(options).build()?;
-        let mut attributes = Attributes::new();
-        if !s3.storage_class.is_empty() {
-            attributes.insert(Attribute::StorageClass, s3.storage_class.clone().into());
-        }
-        let prefix = Path::parse(&s3.prefix).map_err(Error::invalid)?;
-        Ok(Arc::new(Bucket { client, creator, deleter, attributes, prefix }))
-    }
-
-    fn path(&self, name: &Name) -> Result<Path> {
-        Path::parse(format!("{}/{}", self.prefix, name.as_str())).map_err(Error::invalid)
-    }
-
-    fn put(&self, path: &Path, payload: PutPayload, mode: PutMode) -> object_store::Result<()> {
-        let options = PutOptions { mode, attributes: self.attributes.clone(), ..PutOptions::default() };
-        block_on(self.creator.put_opts(path, payload, options)).map(drop)
+        Ok(Arc::new(Client { client, creator, deleter, storage_class: s3.storage_class.clone() }))
     }
 }
 
-impl Backend for Arc<Bucket> {
-    fn create(&self, name: &Name) -> Result<Box<dyn Sink>> {
-        Ok(Box::new(Upload::new(self.clone(), self.path(name)?)))
+impl Bucket for Client {
+    fn put(&self, key: &str, data: Bytes, mark: &str, may_replace: bool) -> Result<bool> {
+        objects::put(&self.creator, key, data, objects::attributes(&self.storage_class, mark), may_replace)
     }
 
-    fn put_if_absent(&self, name: &Name, data: Bytes) -> Result<bool> {
-        // Some compatible servers ignore the condition of a put.
-        match self.size(name) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => return found.map(|_| false),
-        }
-        match self.put(&self.path(name)?, data.into(), PutMode::Create) {
-            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            put => Ok(put.map(|()| true)?),
-        }
+    fn start_upload(&self, key: &str, mark: &str) -> Result<Box<dyn Parts>> {
+        let (path, attributes) = (objects::path(key)?, objects::attributes(&self.storage_class, mark));
+        let options = PutMultipartOptions { attributes, ..Default::default() };
+        let id = block_on(self.creator.create_multipart_opts(&path, options))?;
+        Ok(Box::new(Multipart::new(self.client.clone(), path, id)))
     }
 
-    fn open(&self, name: &Name) -> Result<(u64, Source<Bytes>)> {
-        let object = block_on(self.client.get(&self.path(name)?))?;
-        let size = object.meta.size;
-        let mut body = object.into_stream().fuse().boxed();
-        Ok((size, Box::new(std::iter::from_fn(move || block_on(next_chunk(&mut body)).transpose()))))
+    fn head(&self, key: &str) -> Result<Head> {
+        objects::head(&self.client, key)
     }
 
-    fn read_range(&self, name: &Name, range: Range<u64>) -> Result<Bytes> {
-        Ok(block_on(self.client.get_range(&self.path(name)?, range))?)
+    fn open(&self, key: &str) -> Result<(u64, Source<Bytes>)> {
+        objects::open(&self.client, key)
     }
 
-    fn size(&self, name: &Name) -> Result<u64> {
-        Ok(block_on(self.client.head(&self.path(name)?))?.size)
+    fn read_range(&self, key: &str, range: Range<u64>) -> Result<Bytes> {
+        objects::read_range(&self.client, key, range)
     }
 
-    fn list(&self, span: &Span) -> Result<Source<Entry>> {
-        let (prefix, span) = (format!("{}/", self.prefix), span.clone());
-        let below = |rest: &str| Path::parse(format!("{prefix}{}{rest}", span.directory)).map_err(Error::invalid);
-        let mut objects = match span.after.as_str() {
-            "" => self.client.list(Some(&below("")?)),
-            after => self.client.list_with_offset(Some(&below("")?), &below(after)?),
-        };
-        Ok(Box::new(std::iter::from_fn(move || {
-            let entry = block_on(objects.next())?.map(|object| {
-                let key = object.location.as_ref();
-                Entry { name: key.strip_prefix(&prefix).unwrap_or(key).into(), size: object.size }
-            });
-            Some(entry.map_err(Error::from))
-                .filter(|entry| !entry.as_ref().is_ok_and(|entry| span.ends_before(&entry.name)))
-        })))
+    fn list(&self, directory: &str, after: Option<&str>) -> Result<Source<Entry>> {
+        objects::list(&self.client, directory, after)
     }
 
-    fn delete(&self, name: &Name) -> Result<()> {
-        Ok(block_on(self.client.delete(&self.path(name)?))?)
+    fn delete(&self, key: &str) -> Result<()> {
+        Ok(block_on(self.client.delete(&objects::path(key)?))?)
     }
 
     /// Servers that lack the call refuse it in many ways. Any other cause recurs in the single deletes.
-    fn delete_batch(&self, names: &[Name]) -> Result<bool> {
-        let paths = names.iter().map(|name| self.path(name)).collect::<Result<Vec<_>>>()?;
+    fn delete_batch(&self, keys: &[String]) -> Result<bool> {
+        let paths = keys.iter().map(|key| objects::path(key)).collect::<Result<Vec<_>>>()?;
         Ok(block_on(self.deleter.delete_stream(stream::iter(paths).map(Ok).boxed()).try_collect::<Vec<_>>()).is_ok())
     }
 
     fn forget_credentials(&self) {
-        WITH_ROLE.lock().unwrap_or_else(PoisonError::into_inner).take_if(|(_, bucket)| Arc::ptr_eq(bucket, self));
+        WITH_ROLE.lock().unwrap_or_else(PoisonError::into_inner).take_if(|(_, last)| std::ptr::eq(&**last, self));
     }
 }
 
 /// Fills in a missing endpoint from the environment or the profile, in the order of AWS's tools.
-pub(crate) fn complete_endpoint(s3: &mut S3, env: settings::Env<'_>) -> Result<()> {
+pub(crate) fn complete_endpoint(s3: &mut S3, env: Env<'_>) -> Result<()> {
     let is_ignored = env("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").is_some_and(|value| value.eq_ignore_ascii_case("true"));
     if s3.endpoint.is_empty() && !is_ignored {
         let variable = env("AWS_ENDPOINT_URL_S3").or_else(|| env("AWS_ENDPOINT_URL"));
@@ -176,15 +136,4 @@ fn complete(s3: &mut S3) -> Result<()> {
         validate(s3)?;
     }
     Ok(())
-}
-
-/// Joins the pieces in which the network delivers a body.
-async fn next_chunk(body: &mut BoxStream<'static, object_store::Result<Bytes>>) -> Result<Option<Bytes>> {
-    let mut chunk = Vec::new();
-    while chunk.len() < CHUNK_BYTES
-        && let Some(piece) = body.next().await
-    {
-        chunk.extend_from_slice(&piece?);
-    }
-    Ok((!chunk.is_empty()).then(|| chunk.into()))
 }

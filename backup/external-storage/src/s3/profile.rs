@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use configparser::ini::Ini;
 use proto::backup::S3;
 
-use super::settings::Env;
+use crate::cloud::settings::Env;
 use crate::{Error, ErrorKind, Result};
 
 const DEFAULT: &str = "default";

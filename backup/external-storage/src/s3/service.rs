@@ -7,9 +7,10 @@ use proto::backup::S3;
 use url::Url;
 
 use super::assume_role::AssumeRole;
-use super::http::Connector;
-use super::retry::Transport;
-use super::{complete, process_env, settings};
+use super::{complete, settings};
+use crate::cloud::http::Connector;
+use crate::cloud::retry::Transport;
+use crate::cloud::settings::process_env;
 use crate::{Error, Result};
 
 /// What a signed request needs. It shares no connection, so it can be used on any runtime.

@@ -4,11 +4,10 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use proto::backup::S3;
 use url::{Host, Url};
 
-use super::http::Connector;
+use crate::cloud::http::Connector;
+use crate::cloud::retry::WHILE_BUSY;
+use crate::cloud::settings::{Env, check, is_label, server_url};
 use crate::{Error, ErrorKind, Result};
-
-/// Looks up an environment variable that is set and not empty.
-pub(crate) type Env<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 const DEFAULT_REGION: &str = "us-east-1";
 
@@ -20,10 +19,6 @@ const ROLE_VARIABLES: [&[&str]; 3] = [
     &["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"],
     &["AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"],
 ];
-
-pub(crate) fn process_env(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
 
 /// Fills in the keys and region that `s3` lacks.
 pub(crate) fn complete_from_env(s3: &mut S3, env: Env<'_>) {
@@ -42,7 +37,6 @@ pub(crate) fn complete_from_env(s3: &mut S3, env: Env<'_>) {
 
 /// Refuses settings that are malformed or not supported. Errors quote no value, since any may be a misplaced secret.
 pub(crate) fn validate(s3: &S3) -> Result<()> {
-    let is_label = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     let is_header = |text: &&String| text.bytes().all(|byte| byte.is_ascii_graphic());
     let headers = [&s3.access_key, &s3.session_token, &s3.storage_class, &s3.acl, &s3.sse_kms_key_id];
     let has_keys = !s3.access_key.is_empty();
@@ -61,10 +55,8 @@ pub(crate) fn validate(s3: &S3) -> Result<()> {
         (s3.external_id.is_empty() || !s3.role_arn.is_empty(), "external-id needs role-arn"),
         (s3.provider != "ks3-sdk", "the KS3 protocol is not supported; use an s3:// URL with an endpoint"),
     ];
-    match rules.into_iter().find(|(holds, _)| !holds) {
-        Some((_, why)) => Err(Error::invalid(why)),
-        None => endpoint(s3).map(drop),
-    }
+    check(rules)?;
+    endpoint(s3).map(drop)
 }
 
 /// Returns the configuration of a client for valid settings.
@@ -76,7 +68,7 @@ pub(super) fn builder(s3: &S3, env: Env<'_>) -> Result<AmazonS3Builder> {
         .with_endpoint(endpoint.as_str().trim_end_matches('/'))
         .with_virtual_hosted_style_request(is_virtual_hosted(s3, &endpoint))
         .with_http_connector(Connector::new(&endpoint)?)
-        .with_retry(super::retry::WHILE_BUSY)
+        .with_retry(WHILE_BUSY)
         // Not every compatible server has DeleteObjects.
         .with_disable_bulk_delete(true);
     if s3.object_lock_enabled {
@@ -156,16 +148,11 @@ fn is_virtual_hosted(s3: &S3, endpoint: &Url) -> bool {
 
 /// Returns the server's URL, which includes the bucket for virtual-hosted requests.
 pub(super) fn endpoint(s3: &S3) -> Result<Url> {
-    let malformed = || Error::invalid("the S3 endpoint must be an http or https URL without a user, query or fragment");
     let default = aws_url("s3", s3);
-    let mut url = Url::parse(if s3.endpoint.is_empty() { &default } else { &s3.endpoint }).map_err(|_| malformed())?;
-    let has_extras = !url.username().is_empty() || url.password().or(url.query()).or(url.fragment()).is_some();
-    if has_extras || !matches!(url.scheme(), "http" | "https") {
-        return Err(malformed());
-    }
+    let mut url = server_url("the S3 endpoint", if s3.endpoint.is_empty() { &default } else { &s3.endpoint })?;
     if is_virtual_hosted(s3, &url) {
         let host = format!("{}.{}", s3.bucket, url.host_str().unwrap_or_default());
-        url.set_host(Some(&host)).map_err(|_| malformed())?;
+        url.set_host(Some(&host)).map_err(|_| Error::invalid("the S3 bucket name cannot be part of a host name"))?;
     }
     Ok(url)
 }

@@ -1,13 +1,20 @@
-//! External storage through its public interface: directories, a mock S3 server on loopback, and URLs.
+//! External storage through its public interface: directories, mock servers on loopback, and URLs.
 
+mod cloud_kms;
+mod clouds;
+mod conformance;
 mod files;
 mod kms;
-mod mock_s3;
+mod mock;
+mod own_process;
 mod s3;
 mod urls;
 
 use bytes::Bytes;
 use external_storage::{Storage, parse_url};
+
+/// More than one part of an upload.
+const LARGE_BYTES: usize = (8 << 20) + 3;
 
 /// Runs `test` on a core.
 fn on_core<F: Future<Output = ()> + 'static>(test: impl FnOnce() -> F + Send + 'static) {

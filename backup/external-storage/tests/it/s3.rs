@@ -2,21 +2,13 @@
 
 use external_storage::{ErrorKind, Expected};
 
-use crate::mock_s3::{KEY, MockS3, SECRET, TOKEN};
-use crate::{check_against_model, eventually, on_core, open, random_bytes};
-
-/// More than one part.
-const LARGE_BYTES: usize = (8 << 20) + 3;
-
-#[test]
-fn a_bucket_behaves_like_a_map() {
-    on_core(async || check_against_model(&open(&MockS3::start().url("")).await).await);
-}
+use crate::mock::{KEY, Mock, Provider, TOKEN};
+use crate::{LARGE_BYTES, eventually, on_core, open, random_bytes};
 
 #[test]
 fn settings_reach_the_requests_that_create_objects() {
     on_core(async || {
-        let mock = MockS3::start();
+        let mock = Mock::start(Provider::S3);
         let settings = "region=eu-1&storage-class=COLD&acl=private&sse=aws:kms&sse-kms-key-id=k1";
         let (storage, data) = (open(&mock.url(settings)).await, random_bytes(LARGE_BYTES));
         storage.put("small", "data".into()).await.expect("a put");
@@ -39,7 +31,7 @@ fn settings_reach_the_requests_that_create_objects() {
 #[test]
 fn a_failed_or_dropped_upload_is_aborted() {
     on_core(async || {
-        let mock = MockS3::start();
+        let mock = Mock::start(Provider::S3);
         let storage = open(&mock.url("")).await;
         mock.state().failure = Some(("partnumber=2", 400));
         storage.put("file", random_bytes(LARGE_BYTES)).await.expect_err("a refused part");
@@ -55,31 +47,9 @@ fn a_failed_or_dropped_upload_is_aborted() {
 }
 
 #[test]
-fn errors_are_classified_and_have_no_credentials() {
-    on_core(async || {
-        let mock = MockS3::start();
-        let storage = open(&mock.url("")).await;
-        let cases = [
-            (403, ErrorKind::PermissionDenied, "io error PermissionDenied"),
-            (404, ErrorKind::NotFound, "io error NotFound"),
-            (400, ErrorKind::Unavailable, "400 Bad Request <Code>Refused</Code>"),
-        ];
-        for (status, kind, text) in cases {
-            mock.state().failure = Some(("", status));
-            let mut listing = storage.list().await.expect("no request yet");
-            let errors = [storage.put("file", "data".into()).await.err(), storage.get("file", 9).await.err()];
-            assert!(errors.iter().all(|error| error.as_ref().is_some_and(|error| error.kind() == kind)), "{errors:?}");
-            assert!(errors.iter().flatten().all(|error| error.to_string().contains(text)), "{errors:?}");
-            let shown = format!("{storage:?} {errors:?} {:?}", listing.next().await.expect_err("a refusal"));
-            assert!([KEY, SECRET, TOKEN].iter().all(|secret| !shown.contains(secret)), "{shown}");
-        }
-    });
-}
-
-#[test]
 fn a_server_that_stops_midway_fails_the_download() {
     on_core(async || {
-        let (mock, dir) = (MockS3::start(), tempfile::tempdir().expect("a directory"));
+        let (mock, dir) = (Mock::start(Provider::S3), tempfile::tempdir().expect("a directory"));
         let (storage, target) = (open(&mock.url("")).await, dir.path().join("copy"));
         storage.put("file", random_bytes(5000)).await.expect("a put");
         // The first response is cut, and the request to resume it is refused.
@@ -97,7 +67,7 @@ fn a_server_that_stops_midway_fails_the_download() {
 #[test]
 fn a_role_is_assumed_once_and_signs_all_requests() {
     on_core(async || {
-        let mock = MockS3::start();
+        let mock = Mock::start(Provider::S3);
         let storage = open(&mock.url("role-arn=arn:r&external-id=e")).await;
         mock.state().failure = Some(("/sts/", 403));
         let error = storage.put("file", "data".into()).await.expect_err("a refusal");
@@ -114,7 +84,7 @@ fn a_role_is_assumed_once_and_signs_all_requests() {
 #[test]
 fn a_put_outlasts_throttling() {
     on_core(async || {
-        let mock = MockS3::start();
+        let mock = Mock::start(Provider::S3);
         let storage = open(&mock.url("")).await;
         mock.state().failure = Some(("", 503));
         let recover = async {
@@ -128,7 +98,7 @@ fn a_put_outlasts_throttling() {
 #[test]
 fn abandoned_calls_and_permanent_errors_are_not_retried() {
     on_core(async || {
-        let mock = MockS3::start();
+        let mock = Mock::start(Provider::S3);
         let storage = open(&mock.url("")).await;
         mock.state().failure = Some(("/abandoned", 503));
         // More than may run at once.

@@ -2,7 +2,7 @@
 
 use external_storage::{ErrorKind, Storage, parse_url};
 use proto::backup::storage_backend::Backend;
-use proto::backup::{Gcs, Hdfs, Local, Noop, S3, StorageBackend};
+use proto::backup::{AzureBlobStorage, Gcs, Hdfs, Local, Noop, S3, StorageBackend};
 
 use crate::{on_core, open};
 
@@ -12,7 +12,14 @@ fn urls_are_parsed() {
     let relative = std::env::current_dir().expect("a directory").join("a/b:c");
     let s3 = S3 { bucket: "b".into(), force_path_style: true, ..Default::default() };
     let keys = S3 { access_key: "k".into(), secret_access_key: "a+b/c&=".into(), ..s3.clone() };
+    let gcs = Gcs { bucket: "b".into(), prefix: "x".into(), ..Default::default() };
+    let azure = AzureBlobStorage { bucket: "c".into(), ..Default::default() };
+    let signed = AzureBlobStorage { account_name: "a".into(), access_sig: "sv=1&sig=%2B".into(), ..azure.clone() };
     let cases = [
+        ("gs://b/x/", Backend::Gcs(gcs.clone())),
+        ("gcs://b/x?Storage_Class=NEARLINE", Backend::Gcs(Gcs { storage_class: "NEARLINE".into(), ..gcs })),
+        ("azblob://c", Backend::AzureBlobStorage(azure)),
+        ("azure://c?account-name=a&sas-token=sv=1%26sig=%252B", Backend::AzureBlobStorage(signed)),
         ("/a b", local("/a b")),
         ("a/b:c", local(relative.to_str().expect("UTF-8"))),
         ("local:///a%20b", local("/a b")),
@@ -34,7 +41,19 @@ fn urls_are_parsed() {
 fn bad_urls_are_refused_without_being_quoted() {
     let cases = [
         ("", "is empty"),
-        ("gcs://b?credentials-file=SECRET", "not supported"),
+        ("hdfs://b?key=SECRET", "not supported"),
+        ("gcs://", "bucket name"),
+        ("gcs://b?credentials-file=/absent/SECRET", "cannot read"),
+        ("gcs://b?credentials-file=Cargo.toml", "not JSON"),
+        ("gcs://b?endpoint=http://key:SECRET@h", "endpoint"),
+        ("gcs://b?access-key=SECRET", "unknown parameter"),
+        ("azure://a:SECRET@c", "container name"),
+        ("azure://c?account-name=h/SECRET", "account-name"),
+        ("azure://c?account-key=SECRET!", "not base64"),
+        ("azure://c?sas-token=sv=1&sig=SECRET", "%26"),
+        ("azure://c?sas-token=SECRET", "SAS token"),
+        ("azure://c?encryption-key=SECRET", "32 bytes"),
+        ("azure://c?access-tier=Cool&encryption-scope=SECRET", "exclude each other"),
         ("local://relative", "not supported"),
         ("s3:/b?secret-access-key=SECRET", "not supported"),
         ("s3://", "bucket name"),
@@ -62,7 +81,7 @@ fn bad_urls_are_refused_without_being_quoted() {
 #[test]
 fn other_storage_is_refused_and_noop_keeps_nothing() {
     on_core(async || {
-        let gcs = Backend::Gcs(Gcs { credentials_blob: "SECRET".into(), ..Default::default() });
+        let gcs = Backend::Gcs(Gcs { bucket: "b".into(), credentials_blob: "SECRET".into(), ..Default::default() });
         let relative = Backend::Local(Local { path: "relative".into() });
         for backend in [None, Some(gcs), Some(Backend::Hdfs(Hdfs::default())), Some(relative)] {
             let error = Storage::open(&StorageBackend { backend }).await.expect_err("a refusal");

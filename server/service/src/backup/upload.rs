@@ -31,7 +31,8 @@ impl<'a> PieceUpload<'a> {
         let (store, version) = (call.service.host.node.store, region.region_epoch.unwrap_or_default().version);
         let key_hash = shard::hex(&sha256(&range.start_key)).to_ascii_lowercase();
         let time_ms = call.workers.file_time_ms(executor::unix_time().millis());
-        let stem = format!("{store}/{}_{version}_{key_hash}_{time_ms}", region.id);
+        let separator = call.job.storage.store_separator();
+        let stem = format!("{store}{separator}{}_{version}_{key_hash}_{time_ms}", region.id);
         PieceUpload { call, range, stem, open: BTreeMap::new(), finished: Vec::new() }
     }
 

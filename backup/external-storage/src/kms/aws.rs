@@ -12,11 +12,9 @@ use reqwest::header::{CONTENT_TYPE, HeaderValue};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 
+use super::{KmsError, before_request, invalid, malformed, run, to_key};
 use crate::s3::Service;
-use crate::{Error, ErrorKind, threads};
-
-/// The time for a whole call, with the search for credentials and all retries.
-const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+use crate::{Error, threads};
 
 /// The pauses between the attempts at a busy server. The transport retries failed connections by itself.
 const RETRY_PAUSES_MS: [u64; 5] = [100, 200, 400, 800, 1600];
@@ -37,44 +35,6 @@ pub struct KmsConfig {
     /// The secret of `access_key`.
     #[debug(skip)]
     pub secret_access_key: String,
-}
-
-/// A failed call of KMS. Its text has no credentials or key material.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum KmsError {
-    /// The configuration is incomplete or malformed.
-    #[error("the KMS settings are invalid: {0}")]
-    Invalid(String),
-    /// KMS gave no usable response after all retries.
-    #[error("KMS is unreachable: {0}")]
-    Unreachable(String),
-    /// The credentials are missing, wrong or insufficient.
-    #[error("access to KMS is denied: {0}")]
-    AccessDenied(String),
-    /// The key does not exist, is disabled or is not for symmetric encryption.
-    #[error("the KMS key cannot be used: {0}")]
-    KeyUnusable(String),
-    /// This key did not make the ciphertext.
-    #[error("the KMS key is wrong: {0}")]
-    WrongKey(String),
-}
-
-impl KmsError {
-    /// Returns whether KMS says that this key did not make the ciphertext.
-    pub fn is_wrong_key(&self) -> bool {
-        matches!(self, KmsError::WrongKey(_))
-    }
-}
-
-impl From<KmsError> for Error {
-    fn from(error: KmsError) -> Error {
-        let kind = match error {
-            KmsError::Unreachable(_) => ErrorKind::Unavailable,
-            KmsError::AccessDenied(_) => ErrorKind::PermissionDenied,
-            KmsError::Invalid(_) | KmsError::KeyUnusable(_) | KmsError::WrongKey(_) => ErrorKind::Invalid,
-        };
-        Error::new(kind, error)
-    }
 }
 
 impl KmsConfig {
@@ -134,20 +94,15 @@ impl KmsConfig {
             let why = format!("the ciphertext was made by the KMS key `{used}`, not by the KMS key `{asked}`");
             return Err(KmsError::WrongKey(why));
         }
-        let key = binary(&response, "Plaintext")?.try_into();
-        let key = key.map_err(|_| KmsError::WrongKey("the ciphertext does not hold an AES-256 key".into()))?;
-        Ok((key, response["KeyId"].clone()))
+        Ok((to_key(binary(&response, "Plaintext")?)?, response["KeyId"].clone()))
     }
 
     fn call(&self, action: &str, body: Value) -> Result<Value, KmsError> {
         let settings = self.settings()?;
-        let call = async {
+        run(async {
             let service = Service::open("kms", settings).map_err(before_request)?;
             self.send(&service, action, body.to_string()).await
-        };
-        let late = || format!("it or the source of credentials did not respond in {} s", CALL_TIMEOUT.as_secs());
-        let outcome = threads::run_alone(CALL_TIMEOUT, call).map_err(before_request)?;
-        outcome.unwrap_or_else(|| Err(KmsError::Unreachable(late())))
+        })
     }
 
     fn settings(&self) -> Result<S3, KmsError> {
@@ -175,7 +130,7 @@ impl KmsConfig {
         AwsAuthorizer::new(&credentials, "kms", &service.region).try_authorize(&mut request, None).map_err(invalid)?;
         let unreachable = |error: object_store::client::HttpError| {
             let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
-            let cause = cause.map_or_else(|| error.to_string(), ToString::to_string).replace("S3 ", "");
+            let cause = cause.map_or_else(|| error.to_string(), ToString::to_string);
             KmsError::Unreachable(format!("{}: {cause}; check the endpoint and the network", service.endpoint))
         };
         let mut pauses = RETRY_PAUSES_MS.into_iter();
@@ -228,20 +183,4 @@ fn bare_id(key: &str) -> Option<&str> {
 fn binary(response: &Value, field: &str) -> Result<Vec<u8>, KmsError> {
     let bytes = response[field].as_str().and_then(|text| BASE64.decode(text).ok());
     bytes.filter(|bytes| !bytes.is_empty()).ok_or_else(malformed)
-}
-
-fn malformed() -> KmsError {
-    KmsError::Unreachable("the response is malformed; check that the endpoint is that of a KMS".into())
-}
-
-fn invalid(why: impl ToString) -> KmsError {
-    KmsError::Invalid(why.to_string())
-}
-
-fn before_request(error: Error) -> KmsError {
-    match error.kind() {
-        ErrorKind::Invalid => invalid(error),
-        ErrorKind::PermissionDenied | ErrorKind::NotFound => KmsError::AccessDenied(error.to_string()),
-        _ => KmsError::Unreachable(error.to_string()),
-    }
 }
