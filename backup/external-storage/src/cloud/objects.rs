@@ -13,6 +13,9 @@ use crate::backend::{CHUNK_BYTES, Entry, Source};
 use crate::threads::block_on;
 use crate::{Error, Result};
 
+/// Some servers answer a range at the very end with no bytes instead of 416. The errors for that have no public type.
+const EMPTY_RANGE_MARKS: [&str; 2] = ["Wanted range starting at", "value for CONTENT_RANGE"];
+
 pub(crate) fn path(key: &str) -> Result<Path> {
     Path::parse(key).map_err(Error::invalid)
 }
@@ -54,8 +57,7 @@ pub(crate) fn open(store: &dyn ObjectStore, key: &str) -> Result<(u64, Source<By
 
 pub(crate) fn read_range(store: &dyn ObjectStore, key: &str, range: Range<u64>) -> Result<Bytes> {
     block_on(store.get_range(&path(key)?, range)).map_err(|error| match error {
-        // Some servers answer a range at the very end with no bytes instead of 416. The error has no public type.
-        error if error.to_string().contains("Wanted range starting at") => Error::invalid(error),
+        error if EMPTY_RANGE_MARKS.iter().any(|mark| error.to_string().contains(mark)) => Error::invalid(error),
         error => error.into(),
     })
 }
