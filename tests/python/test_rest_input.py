@@ -125,7 +125,7 @@ def test_what_stock_tools_send_is_accepted(pd):
     ok(pd, "POST regions/accelerate-schedule/batch?limit=256", [{"start_key": "61", "end_key": "62"}])
     for section in "schedule", "replicate", "replication-mode":
         ok(pd, f"POST config/{section}", ok(pd, f"GET config/{section}"))
-    for line in "GET debug/pprof/profile?seconds=1", "POST /pd/api/v2/tso/keyspace-groups":
+    for line in "GET debug/pprof/goroutine?debug=2", "POST /pd/api/v2/tso/keyspace-groups":
         assert request(pd, line, {"a": 1})[0] == 404
     ok(pd, "POST config/replication-mode", {"set": {"leader-schedule-limit": 36}})
     assert ok(pd, "GET config/schedule")["leader-schedule-limit"] == 36
@@ -137,7 +137,7 @@ def test_the_status_port_checks_its_parameters(stores):
     for line in "GET /consistency?region=2&safe_point=now", "POST /config?persist=maybe":
         assert request(address, line, {})[0] == 400, line
     assert ok(address, "GET /config?full=true") == ok(address, "GET /config")
-    assert request(address, "GET /debug/pprof/profile?seconds=1")[0] == 404
+    assert request(address, "GET /debug/pprof/trace?seconds=1")[0] == 404
 
 
 def test_labels_select_the_stores_of_a_limit(pd, stores):
