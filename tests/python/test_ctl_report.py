@@ -81,3 +81,19 @@ def test_a_report_of_a_broken_cluster_says_what_it_lacks(tmp_path):
         assert (tmp_path / "pd.tar.gz").read_bytes() == before
         assert "failed to read" in ctl.error("report", "-o", str(tmp_path / "x"), "--log", str(tmp_path / "none"))
         assert not (tmp_path / "x").exists()
+
+
+def test_quotes_and_urls_within_a_key_do_not_reveal_it(start, folder, tmp_path, monkeypatch):
+    monkeypatch.setenv("BASALT_LOG", "debug,h2=info,executor=warn")
+    secret, panic = marker(), tmp_path / "panic"
+    panic.write_text(f'called `Result::unwrap()` on an `Err` value: Key(b"it\'s {secret.decode()}")\n')
+    with start("report-quotes") as cluster:
+        # The secret fills the third group of the encoded key.
+        key = b'http://shop/?q="' + secret + b'"'
+        cluster.split(key, key)
+        report_a_stale_region(cluster, key)
+        log = folder / "report-quotes" / "log"
+        wait_for("the key in the log", lambda: secret in log.read_bytes())
+        files, _ = report(Ctl(cluster.pd_address), tmp_path / "report.tar.gz", "--log", str(panic))
+    assert "region is stale" in files["pd-pd/log.txt"]
+    assert [file for file, text in files.items() if forms_in(text, secret)] == []

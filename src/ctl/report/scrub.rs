@@ -22,7 +22,7 @@ static DATA_NAME: LazyLock<Regex> =
     LazyLock::new(|| regex("(?i)(^|[-_.])(keys?|values?|prefix|primary|ranges?|args|payload)$"));
 static SECRET_NAME: LazyLock<Regex> = LazyLock::new(|| regex("(?i)secret|password|token|credential|certificate$"));
 /// What `security.redact-info-log = "marker"` has marked.
-static MARKED: LazyLock<Regex> = LazyLock::new(|| regex("‹[^›]*›?"));
+static MARKED: LazyLock<Regex> = LazyLock::new(|| regex("‹[0-9A-F]*›?"));
 static URL_USER: LazyLock<Regex> = LazyLock::new(|| regex(r#"://[^\s"]*@"#));
 static URL_QUERY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(://[^\s"?]*)\?[^\s"]+"#));
 /// The start of an event in the text format: its time and level, if the line still has them, and its target.
@@ -32,17 +32,17 @@ static FIELD_START: LazyLock<Regex> = LazyLock::new(|| regex(r"^ [a-z_][a-z0-9_.
 
 /// Scrubs a message, such as that of an error.
 pub(super) fn text(message: &str) -> String {
-    redact::text(Mode::On, &hide_urls_and_marks(message))
+    hide_urls(&field("", message))
 }
 
 /// Scrubs a configuration. Its other texts are the operator's own.
 pub(super) fn settings(document: &mut Value) {
-    visit("", document, &|_, text| hide_urls_and_marks(text));
+    visit("", document, &|_, text| hide_urls(text));
 }
 
 /// Scrubs a document about the cluster's state, any of whose texts may quote a key.
 pub(super) fn state(document: &mut Value) {
-    visit("", document, &|name, text| field(name, &hide_urls_and_marks(text)));
+    visit("", document, &|name, text| hide_urls(&field(name, text)));
 }
 
 /// Scrubs a line of a log in either format.
@@ -51,25 +51,39 @@ pub(super) fn log_line(line: &str) -> String {
         state(&mut event);
         return event.to_string();
     }
-    let line = hide_urls_and_marks(line);
     // Any other line may belong to a panic.
-    let Some(header) = EVENT.find(&line) else { return redact::field(Mode::On, "panic", &line) };
-    let mut parts = split_fields(&line[header.end()..]).into_iter();
-    let mut out = header.as_str().to_owned() + &redact::text(Mode::On, parts.next().unwrap_or_default());
+    let Some(header) = EVENT.find(line) else { return hide_urls(&field("panic", line)) };
+    let mut parts = split_fields(cut_at_mixed_quotes(&line[header.end()..], &['\''])).into_iter();
+    let mut out = header.as_str().to_owned() + &field("", parts.next().unwrap_or_default());
     for (name, value) in parts.filter_map(|field| field.trim_start().split_once('=')) {
         let value = if SECRET_NAME.is_match(name) { HIDDEN.to_owned() } else { field(name, value) };
         out.extend([" ", name, "=", &value]);
     }
-    out
+    hide_urls(&out)
 }
 
 fn field(name: &str, value: &str) -> String {
-    if OWN_FIELDS.contains(&name) { value.to_owned() } else { redact::field(Mode::On, name, value) }
+    if OWN_FIELDS.contains(&name) {
+        return value.to_owned();
+    }
+    let quotes: &[char] = if name == "panic" { &['\'', '`'] } else { &['\''] };
+    redact::field(Mode::On, name, cut_at_mixed_quotes(&MARKED.replace_all(value, HIDDEN), quotes))
 }
 
-fn hide_urls_and_marks(text: &str) -> String {
-    let text = MARKED.replace_all(text, HIDDEN);
-    URL_QUERY.replace_all(&URL_USER.replace_all(&text, "://*@"), "${1}?").into_owned()
+/// A value in single `quotes` ends at the last of them. If that one might be within a key in double quotes, the rest of
+/// the key would show. So such a text ends at its opening quote.
+fn cut_at_mixed_quotes<'a>(text: &'a str, quotes: &[char]) -> &'a str {
+    let is_opening = |at: &usize| !text[..*at].ends_with(|before: char| before.is_ascii_alphabetic());
+    let first = text.match_indices(quotes).map(|(at, _)| at).find(is_opening);
+    match first.zip(text.rfind(quotes)) {
+        Some((first, last)) if text[first..last].contains('"') => &text[..=first],
+        _ => text,
+    }
+}
+
+/// Keys must be hidden first. A key can be a URL, and shortening it could remove the escape of a quote.
+fn hide_urls(text: &str) -> String {
+    URL_QUERY.replace_all(&URL_USER.replace_all(text, "://*@"), "${1}?").into_owned()
 }
 
 /// Passes each text to `scrub` with the name of its field, unless that name hides it.
@@ -142,6 +156,8 @@ mod tests {
             ),
             (r#"net: cut short "a x=b"#, "net: cut short ?"),
             ("backup: s3://b/p?secret=abc and mysql://root:a/b@db failed", "backup: s3://b/p? and mysql://*@db failed"),
+            (r#"pd: stale start_key:"http://s/?q=\"word\"" end_key:"word""#, "pd: stale start_key:? end_key:?"),
+            (r#"called `unwrap()` on Key("it's a word")"#, "called ?"),
             ("byte index 9 is out of bounds of `word`", "byte index 9 is out of bounds of ?"),
             (
                 r#"{"fields":{"key":"word","message":"at [1, 2] and ‹31›","region":7}}"#,

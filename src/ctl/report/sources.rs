@@ -74,7 +74,7 @@ impl Source {
     }
 
     pub(super) fn is_at(&self, address: &str) -> bool {
-        self.http_address == address
+        self.http_address == address.split_once("://").map_or(address, |(_, rest)| rest)
     }
 
     /// Collects all files, with the log since `start_time` in Unix milliseconds.
