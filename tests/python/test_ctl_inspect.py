@@ -102,3 +102,18 @@ def test_compact_returns_the_space_of_the_selected_data(start, folder):
         assert "there is no store 999" in ctl.error("compact", "--store", "999")
         assert "region not found" in ctl.error("compact", "--region", "999")
         assert "below the end key" in ctl.error("compact", "b", "a")
+
+
+def test_a_compaction_that_meets_a_corrupt_block_fails(start, folder):
+    with start("compact-corrupt", config=NO_RECLAIM) as cluster:
+        ctl, value = Ctl(cluster.pd_address), os.urandom(4096)
+        raw_write(cluster, {b"a": os.urandom(MIB // 8), b"m": value, b"z": b"old"})
+        ctl("compact")
+        [path] = [path for path in (folder / "compact-corrupt").rglob("*.sst") if value[99:131] in path.read_bytes()]
+        with path.open("r+b") as file:
+            file.seek(path.read_bytes().find(value[99:131]))
+            file.write(bytes(32))
+            file.flush()
+            os.fsync(file.fileno())
+        raw_write(cluster, {b"a": b"new", b"z": b"new"})
+        assert "corrupt SST" in ctl.error("compact")

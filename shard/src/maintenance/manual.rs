@@ -32,6 +32,8 @@ pub enum CompactError {
     Corrupt,
     #[error("the compaction may need {needed} bytes, but the disk has {free} free; compact a smaller range")]
     NoSpace { needed: u64, free: u64 },
+    #[error("a compaction of the shard has failed; the node's log has the cause, such as a corrupt SST or a full disk")]
+    Failed,
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
@@ -80,7 +82,14 @@ async fn compact_shard(shard: &Shard, cf: Cf, range: EngineRange) -> Result<Comp
     // An idle shard may hold an old snapshot, which would keep the dead data.
     shard.read_cache.release_snapshot();
     let (engine, (start, end)) = (shard.ctx.engine.clone(), range.clone());
-    executor::blocking_wait(move || engine.compact(cf, &start, &end)).await?;
+    let has_failed = executor::blocking_wait(move || {
+        // RocksDB's C API drops the status of a manual compaction. Only the shard's count of errors shows a failure.
+        let errors = engine.stats().background_errors;
+        engine.compact(cf, &start, &end).map(|()| engine.stats().background_errors > errors)
+    });
+    if has_failed.await? {
+        return Err(CompactError::Failed);
+    }
     add(&shard.ctx.metrics.compactions_total, 1);
     // Closing cancels a compaction without an error.
     if shard.run_state.is_closing() {
