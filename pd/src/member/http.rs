@@ -2,6 +2,7 @@
 
 use super::Member;
 use super::group::{MemberInfo, with_scheme};
+use super::older_members::{self, newer_settings};
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
 use diagnostics::profile;
@@ -174,12 +175,17 @@ async fn route(member: &Rc<Member>, request: &HttpRequest, path: &[&str]) -> Htt
                 let is_read = request.method == "GET";
                 let (leader_state, request) = (Rc::clone(&term.leader_state), request.clone());
                 let work = Box::pin(async move { Ok(http::handle(leader_state, &request).await) });
-                let response = if is_read {
-                    term.requests.read(Class::Background, work).await
-                } else {
-                    term.requests.run(work).await
-                };
-                response.unwrap_or_else(|status| error(503, &status.message))
+                let failed = |status: Status| error(503, &status.message);
+                if is_read {
+                    return term.requests.read(Class::Background, work).await.unwrap_or_else(failed);
+                }
+                let before = newer_settings(&term.leader_state.settings());
+                let mut response = term.requests.run(work).await.unwrap_or_else(failed);
+                let after = newer_settings(&term.leader_state.settings());
+                if response.status == 200 && after != before && after != Default::default() {
+                    Box::pin(older_members::warn(member, &mut response)).await;
+                }
+                response
             }
             None => no_leader(),
         },
