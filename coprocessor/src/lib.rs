@@ -38,7 +38,7 @@ pub mod types;
 
 pub use error::{Error, Result, code};
 pub use functions::signatures;
-pub use interrupt::Interrupt;
+pub use interrupt::{Interrupt, Observer};
 pub use lookup::FoundRow;
 pub use task::{ANALYZE, CHECKSUM, DAG, Task};
 pub use types::context::{EvalContext, Flags};

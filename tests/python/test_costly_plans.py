@@ -3,6 +3,7 @@
 import struct
 
 from client.answers import committed, region_error
+from client.metering import FREQUENT_REPORTS, Subscriber
 from client.patience import wait_for
 from client.protos import _load
 
@@ -35,6 +36,17 @@ def test_a_deadline_interrupts_the_match_of_one_row(start):
         response = client.store.stub.Coprocessor(request, timeout=20)
         assert "deadline" in region_error(response, "server_is_busy").server_is_busy.reason
         wait_for("the job to end", lambda: client.store.metric("basalt_core_blocking_queued") == 0)
+
+
+def test_metering_shows_the_match_of_one_row_while_it_runs(start):
+    with start("metered-row", config=FREQUENT_REPORTS) as cluster, Subscriber(cluster.stores[0]) as subscriber:
+        client = cluster.client(ROW_KEY)
+        committed(client, 10, 15, {ROW_KEY: b"\x08\x04\x08\x02"})
+        wait_for("the first record", lambda: subscriber.items[b""])
+        request = where_like(b"a" * 3_000_000, b"%" + b"a_" * 250_000 + b"b%")
+        call = client.store.stub.Coprocessor.future(client.using(resource_group_tag=b"row").filled(request), timeout=30)
+        wait_for("its time", lambda: subscriber.total(b"row", "cpu_time_ms") > 1000 or call.done())
+        assert call.cancel()
 
 
 def test_a_store_batch_copies_a_large_plan_only_a_few_times(start):

@@ -11,6 +11,7 @@ mod oversize;
 pub(crate) mod point_read;
 pub(crate) mod priority;
 pub(crate) mod sampling;
+pub(crate) mod running_jobs;
 pub(crate) mod scan;
 mod serve;
 pub(crate) mod slow;

@@ -12,6 +12,7 @@ use mvcc::raw::Step;
 use mvcc::txn::TxnError;
 
 use crate::request::cost::JobTimer;
+use crate::request::running_jobs::RunningJobs;
 use crate::request::{CANCELLATION_POLL, Request};
 use crate::types::response::Outcome;
 
@@ -89,7 +90,7 @@ impl Request {
     ) -> Outcome<(Box<Task>, Vec<Task>)> {
         let mut waiting = vec![Part { task, positions: 0..PARTS_MAX, split_at_entries: 0 }];
         let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
-        let interrupt = base::CancelOnDrop::default();
+        let (interrupt, mut jobs) = (base::CancelOnDrop::default(), RunningJobs::new(self.account.clone()));
         loop {
             for mut part in waiting.drain(..) {
                 self.wait_for_turn().await?;
@@ -100,16 +101,18 @@ impl Request {
                 self.reserve_result(reserved)?;
                 let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
                 let (may_split, view) = (scans + 1 < SCANS_PER_CORE && self.background.is_none(), view.clone());
-                part.task.set_interrupt(Interrupt(Some(interrupt.0.clone())));
+                part.task.set_interrupt(Interrupt(Some(interrupt.0.clone()), jobs.observer()));
                 let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
                 running.push(self.scan_job(job));
             }
             let Ok(next) = executor::timeout(CANCELLATION_POLL, running.next()).await else {
+                jobs.poll();
                 self.check_deadline()?;
                 continue;
             };
             let Some((finished, cpu)) = next else { break };
-            self.record_offloaded(cpu);
+            self.tracker.offloaded += cpu;
+            jobs.finish(cpu);
             let (mut part, step, rest, share) = finished?;
             reserved -= share;
             if step == Step::Done {
