@@ -1,11 +1,14 @@
 //! The place of a backup, and the key of its files.
 
+use backup_log::INDEX_DIR;
 use bytes::Bytes;
-use external_storage::{Cipher, IV_BYTES, Storage};
+use external_storage::{Cipher, IV_BYTES, Span, Storage};
 use proto::backup::storage_backend::Backend;
 use proto::backup::{CipherInfo, StorageBackend};
 use proto::encryptionpb::EncryptionMethod;
 
+use crate::cluster::guard::tidy;
+use crate::cluster::unique_id;
 use crate::{Error, Result};
 
 /// The longest metadata file. It suffices for millions of data files, and S3 takes it in one request.
@@ -66,6 +69,35 @@ impl Archive {
             Err(error) if error.kind() == external_storage::ErrorKind::NotFound => Ok(None),
             stored => Ok(Some(stored?)),
         }
+    }
+
+    /// Fails if the bucket does not exist, which the error for a missing file does not tell.
+    pub(crate) async fn check_bucket(&self) -> Result<()> {
+        let listed = async { self.storage.list_in(Span::of(INDEX_DIR)).await?.next().await };
+        match listed.await {
+            Err(error) if error.kind() == external_storage::ErrorKind::NotFound => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the URL selects a storage class whose files are offline. The names of those differ between servers.
+    pub(crate) async fn check_storage_class(&self) -> Result<()> {
+        let class = match &self.backend.backend {
+            Some(Backend::S3(s3)) => &s3.storage_class,
+            Some(Backend::AzureBlobStorage(azure)) => &azure.storage_class,
+            _ => "",
+        };
+        if class.is_empty() {
+            return Ok(());
+        }
+        let name = format!("{}.probe", hex::encode(unique_id()?));
+        self.storage.put(&name, "This file is safe to delete.".into()).await?;
+        let read = self.read(&name).await;
+        tidy(self.storage.delete(&name)).await;
+        let remedy = "choose one that is online, and let a lifecycle rule archive finished backups";
+        read.map(drop).map_err(|error| {
+            Error::Invalid(format!("a file of the class or tier {class} is unreadable; {remedy}: {error}"))
+        })
     }
 
     /// Returns the stored form of a file that carries its own IV, as `backupmeta` does.

@@ -162,6 +162,12 @@ impl Config {
         ]
     }
 
+    /// Returns a warning for each key of Azure's HSM that is set.
+    pub(super) fn hsm_warnings(&self) -> impl Iterator<Item = String> {
+        let given = self.credentials().filter(|(key, value)| key.contains(".azure.hsm-") && !value.is_empty());
+        given.map(|(key, _)| format!("{key} has no effect: the process draws the bytes of its keys itself"))
+    }
+
     /// Returns the values of the keys for a KMS, with the credentials that the configuration's JSON hides.
     pub(super) fn credentials(&self) -> impl Iterator<Item = (String, String)> {
         self.master_key_tables()

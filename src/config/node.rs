@@ -84,7 +84,7 @@ impl Config {
                  it, and its name must start and end with a letter or digit"
             )
         });
-        let mut warnings: Vec<String> = directories.chain(labels).collect();
+        let mut warnings: Vec<String> = directories.chain(labels).chain(self.hsm_warnings()).collect();
         if self.grpc_compression == GrpcCompression::Deflate {
             warnings.push(
                 "server.grpc-compression-type: deflate is not supported, so nothing is compressed; use gzip".into(),

@@ -69,6 +69,44 @@ def test_a_backup_restores_and_is_not_overwritten(cluster, storage, key):
     assert "has no backupmeta" in fails(None, "backup", "verify", "-s", storage.url("nightly/caf"))
 
 
+def test_a_backup_removes_its_own_leftovers_and_no_files_of_a_backup_below_it(cluster, storage, key):
+    url, below = storage.url("nested"), storage.url("nested/2026")
+    write(cluster, random_pairs(key, 10))
+    succeeds(cluster, "backup", "-s", url, *within(key))
+    storage.remove("nested/backupmeta")
+    succeeds(cluster, "backup", "-s", below, *within(key))
+
+    files = succeeds(cluster, "backup", "-s", url, *within(key))["files"]
+    for place in url, below:
+        succeeds(None, "backup", "verify", "-s", place)
+    assert len([name for name in storage.names("nested/1_") if name.endswith(".sst")]) == files
+
+
+def test_the_files_of_another_tool_keep_a_backup_out(cluster, storage, key):
+    url = storage.url("foreign")
+    write(cluster, random_pairs(key, 10))
+    succeeds(cluster, "backup", "-s", url, *within(key))
+    for name in "backupmeta", "backup.lock":
+        storage.remove(f"foreign/{name}")
+    assert "of another tool" in fails(cluster, "backup", "-s", url, *within(key))
+
+
+def test_azure_refuses_a_tier_that_is_offline(cluster, azure, key):
+    online, offline = (azure.url("tier", access_tier=tier) for tier in ("Cool", "Archive"))
+    write(cluster, {key: b"1"})
+    for command in ("backup", "log", "start"), ("backup", *within(key)):
+        assert "Archive is unreadable" in fails(cluster, *command, "-s", offline)
+    assert azure.names("tier/") == []
+    succeeds(cluster, "backup", "log", "start", "-s", online)
+    try:
+        assert "Archive is unreadable" in fails(cluster, "backup", "log", "update", "-s", offline)
+        moment = logged_moment(cluster)
+    finally:
+        succeeds(cluster, "backup", "log", "stop")
+    assert "Archive is unreadable" in fails(None, "backup", "log", "truncate", "-s", offline, "--until", moment)
+    succeeds(None, "backup", "verify", "-s", online)
+
+
 def test_a_file_of_several_parts_restores(cluster, storage, key):
     pairs, url = random_pairs(key, 48, 1 << 20), storage.url("large")
     write(cluster, pairs)
@@ -123,8 +161,7 @@ def refusals(cluster, key, url):
 def test_a_missing_bucket_is_named(cluster, storage, key, folder):
     messages = refusals(cluster, key, storage.url("any", bucket="absent"))
     assert all("://absent/any" in message for message in messages), messages
-    backup, _, log, _ = messages
-    assert "NotFound" in backup and "NotFound" in log
+    assert all("NotFound" in message and "has no backupmeta" not in message for message in messages), messages
     assert_no_secrets(storage, folder, *messages)
 
 

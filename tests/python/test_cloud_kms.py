@@ -61,6 +61,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def azure(self, path, request):
         key, *asked, action = path.split("/")[2:]
+        if action == "encrypt" and not self.server.azure_encrypts:
+            return None
         version, value = (
             int(asked[0]) if asked else self.server.version,
             base64.urlsafe_b64decode(request["value"] + "=="),
@@ -84,6 +86,7 @@ def kms(monkeypatch):
             0,
             0,
         )
+        server.azure_encrypts = True
         monkeypatch.setenv("AZURE_AUTHORITY_HOST", server.url)
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield server
@@ -116,3 +119,19 @@ def test_data_keys_follow_rotations_and_move_between_vendors(tmp_path, kms):
                 )
     assert_refused(tmp_path, settings(key=azure), "failed to decrypt the data keys")
     assert secrets.leaks(tmp_path) == []
+
+
+def test_azure_warns_of_an_unused_hsm_and_of_a_rotation_that_it_cannot_follow(tmp_path, kms):
+    azure = (
+        f'{{ type = "kms", vendor = "azure", key-id = "k", azure = {{ keyvault-url = "{kms.url}", hsm-name = "h", '
+        f'tenant-id = "t", client-id = "c", client-secret = "{SECRET}" }} }}'
+    )
+    secrets = Secrets()
+    with running(tmp_path, settings(key=azure)) as cluster:
+        secrets.write(cluster)
+    kms.version, kms.azure_encrypts = 1, False
+    with running(tmp_path, settings(key=azure)) as cluster:
+        secrets.assert_whole(cluster)
+    for role in "pd", "node":
+        log = (tmp_path / f"{role}.log").read_text()
+        assert "keep this one enabled" in log and "master-key.azure.hsm-name has no effect" in log

@@ -74,6 +74,7 @@ async fn claim_and_run(
     let run = Run { cluster, archive, options, progress };
     // Planning comes first in an unused place, so that a refused command leaves nothing there.
     let plan = if place::is_reserved(archive).await? { None } else { Some(run.plan().await?) };
+    Box::pin(archive.check_storage_class()).await?;
     let id = place::reserve(archive, cluster.pd.cluster_id()).await?;
     let claim = Claim::acquire(cluster, "backup", &id).await?;
     let result = guarded(run.resume_or_start(&id, plan), claim.keep()).await;

@@ -67,16 +67,22 @@ pub(super) fn unfinished(archive: &Archive, origin: &str) -> Error {
 
 async fn data_files(archive: &Archive) -> Result<Vec<String>> {
     let (mut listing, mut names) = (archive.storage.list().await?, Vec::new());
+    let separator = archive.storage.store_separator();
     while let Some(page) = listing.next().await? {
-        names.extend(page.into_iter().map(|entry| entry.name).filter(|name| is_data_file(name)));
+        names.extend(page.into_iter().map(|entry| entry.name).filter(|name| is_data_file(name, separator)));
     }
     Ok(names)
 }
 
 /// Returns whether a store may have written `name` for a backup in this place, and not in one below it.
-fn is_data_file(name: &str) -> bool {
-    let Some((store, file)) = name.split_once('/') else { return false };
-    store.parse::<u64>().is_ok() && !file.contains('/') && file.ends_with(".sst")
+///
+/// `2026/1_2_3_HASH_…` is a file of store 1 in the place `2026`, made in or copied from a storage whose separator is `_`.
+fn is_data_file(name: &str, separator: char) -> bool {
+    let Some((store, file)) = name.split_once(separator) else { return false };
+    let is_number = |text: &&str| text.parse::<u64>().is_ok();
+    // The region and its version.
+    let numbers = file.split('_').take_while(is_number).count();
+    is_number(&store) && numbers == 2 && !file.contains('/') && file.ends_with(".sst")
 }
 
 #[cfg(test)]
@@ -85,9 +91,19 @@ mod tests {
 
     #[test]
     fn files_of_other_backups_are_not_data_files() {
-        assert!(is_data_file("1/2_3_ab_4_write.sst"));
-        for name in ["backupmeta", "a.sst", "monday/a.sst", "2026/1/2_3_ab_4_write.sst", "1/backupmeta"] {
-            assert!(!is_data_file(name), "{name}");
+        let foreign = [
+            "backupmeta",
+            "a.sst",
+            "monday/a.sst",
+            "2026/1/2_3_ab_4_write.sst",
+            "2026/1_2_3_ab_4_write.sst",
+            "1/backupmeta",
+        ];
+        for separator in ['/', '_'] {
+            assert!(is_data_file(&format!("1{separator}2_3_ab_4_write.sst"), separator));
+            for name in foreign.into_iter().chain(["2026_01_02_a/1_2_3_ab_4_write.sst", "2026_notes.sst"]) {
+                assert!(!is_data_file(name, separator), "{name}");
+            }
         }
     }
 }

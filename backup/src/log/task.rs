@@ -40,6 +40,7 @@ pub async fn start(
     if let Some(other) = cluster.log_task().await? {
         return Err(already_running(&other));
     }
+    Box::pin(archive.check_storage_class()).await?;
     // A request that the storage client has repeated finds its own file.
     let lock = Bytes::from(format!("{LOCK_NOTICE}{}\n", hex::encode(unique_id()?)));
     if archive.storage.exists("backup.lock").await?
@@ -87,6 +88,7 @@ pub async fn update(cluster: &Cluster, archive: &Archive) -> Result<()> {
     } else if !is_same_place || !is_own(Log::open(archive).await?) {
         return Err(Error::Invalid(format!("the log is in {place}, and cannot move to another place or server")));
     }
+    Box::pin(archive.check_storage_class()).await?;
     archive.storage.put(LOCK_FILE, LOCK_NOTICE.into()).await?;
     cluster.retry("update the task", async || Ok(cluster.pd.set_log_storage(&task, &archive.backend).await?)).await?;
     let explain = |error| Error::Invalid(format!("the task has the new settings, but {error}"));

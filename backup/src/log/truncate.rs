@@ -39,6 +39,7 @@ impl Log<'_> {
         }
         let (path, truncation) =
             (format!("{INDEX_DIR}{since}{TRUNCATION_SUFFIX}"), Index { since, flushes, ..Default::default() });
+        Box::pin(self.archive.check_storage_class()).await?;
         // The window shrinks first, so an interrupted run leaves only surplus files.
         self.archive.storage.put(&path, seal(&path, &truncation)).await?;
         let is_removed = |id: &FlushId| truncation.flushes.get(&id.writer).is_some_and(|kept| id.number < *kept);

@@ -103,7 +103,10 @@ pub(crate) struct Manifest {
 impl Manifest {
     /// Reads and checks the metadata.
     pub(crate) async fn load(archive: &Archive) -> Result<Manifest> {
-        let stored = archive.read(MANIFEST).await?.ok_or_else(|| Error::NoManifest(archive.to_string()))?;
+        let Some(stored) = archive.read(MANIFEST).await? else {
+            archive.check_bucket().await?;
+            return Err(Error::NoManifest(archive.to_string()));
+        };
         let mut meta = codec::decode(archive, MANIFEST, &stored)?;
         if !(0..=VERSION_MAX).contains(&meta.version) {
             return Err(unsupported("its metadata has a newer version"));

@@ -87,6 +87,7 @@ impl MemberConfig {
         room.apply(("max-connections", own.max_connections), &mut server.server)?;
         server.regions_max =
             ((machine.memory_bytes / MEMORY_PER_REGION) as usize).clamp(server.regions_max, REGIONS_MAX);
+        loader.notes.warnings.extend(shared.hsm_warnings());
         Ok((MemberConfig { server, shared, own }, loader.notes))
     }
 

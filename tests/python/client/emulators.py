@@ -9,6 +9,7 @@ import hmac
 import json
 import os
 import random
+import re
 import shutil
 import socket
 import subprocess
@@ -20,7 +21,7 @@ from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 from .patience import wait_for
 
@@ -39,8 +40,9 @@ def _free_port() -> int:
     raise RuntimeError(f"no free port from {PORTS.start} to {PORTS.stop}")
 
 
-def _send(request: urllib.request.Request) -> None:
-    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=SECONDS).close()
+def _send(request: urllib.request.Request) -> str:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=SECONDS) as response:
+        return response.read().decode()
 
 
 class Emulator:
@@ -70,6 +72,13 @@ class Emulator:
         """It names the endpoint and the credentials. `changes` replace parameters, and `None` removes one."""
         parameters = self._parameters() | {name.replace("_", "-"): value for name, value in changes.items()}
         return f"{self.scheme}://{bucket}/{prefix}?" + urlencode({k: v for k, v in parameters.items() if v is not None})
+
+    def names(self, prefix: str) -> "list[str]":
+        """The first page of the objects whose names start with `prefix`."""
+        raise NotImplementedError
+
+    def remove(self, name: str) -> None:
+        raise NotImplementedError
 
     @contextmanager
     def outage(self) -> Iterator[None]:
@@ -135,6 +144,14 @@ class Azurite(Emulator):
         fields = {"sv": self._VERSION, "ss": "b", "srt": "sco", "sp": permissions, "se": expiry, "sig": signature}
         return urlencode(fields)
 
+    def names(self, prefix):
+        url = f"{self.origin}/{self.account}/{BUCKET}?restype=container&comp=list&prefix={quote(prefix)}"
+        return re.findall("<Name>(.*?)</Name>", _send(urllib.request.Request(f"{url}&{self.sas_token()}")))
+
+    def remove(self, name):
+        url = f"{self.origin}/{self.account}/{BUCKET}/{quote(name)}?{self.sas_token()}"
+        _send(urllib.request.Request(url, method="DELETE"))
+
     def _create_bucket(self):
         url = f"{self.origin}/{self.account}/{BUCKET}?restype=container&{self.sas_token()}"
         _send(urllib.request.Request(url, method="PUT"))
@@ -190,6 +207,14 @@ class FakeGcs(Emulator):
         path = self.directory / f"{name}.json"
         path.write_text(json.dumps(account | changes))
         return str(path)
+
+    def names(self, prefix):
+        page = _send(urllib.request.Request(f"{self.origin}/storage/v1/b/{BUCKET}/o?prefix={quote(prefix)}"))
+        return [item["name"] for item in json.loads(page).get("items", [])]
+
+    def remove(self, name):
+        url = f"{self.origin}/storage/v1/b/{BUCKET}/o/{quote(name, safe='')}"
+        _send(urllib.request.Request(url, method="DELETE"))
 
     def _program(self):
         command = [os.environ["BASALT_FAKE_GCS"], "-scheme", "http", "-host", HOST, "-port", str(self.port)]

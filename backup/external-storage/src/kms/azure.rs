@@ -74,6 +74,15 @@ impl Azure {
         to_key(value(&self.call("decrypt", id, &wrapped.ciphertext)?)?)
     }
 
+    /// An encryption shows the current version, with no further permission.
+    pub(super) fn is_superseded(&self, wrapped: &Wrapped) -> bool {
+        let version = &wrapped.key_version;
+        let warn = |error: &KmsError| {
+            tracing::warn!(%error, version, "cannot look for a newer version of the KMS key; keep this one enabled");
+        };
+        self.generate().inspect_err(warn).is_ok_and(|(_, new)| new.key_version != *version)
+    }
+
     fn call(&self, action: &str, id: &str, data: &[u8]) -> Result<Value, KmsError> {
         let mut url = join(&self.vault, format!("keys/{id}/{action}").split('/'));
         url.set_query(Some("api-version=7.4"));

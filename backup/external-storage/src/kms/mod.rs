@@ -157,11 +157,7 @@ impl Kms {
         match &self.0 {
             Vendor::Aws(aws) => aws.decrypt_through_alias(&wrapped.ciphertext),
             Vendor::Gcp(gcp) => gcp.decrypt(wrapped),
-            // An encryption shows the current version, with no further permission.
-            Vendor::Azure(azure) => Ok((
-                azure.decrypt(wrapped)?,
-                azure.generate().is_ok_and(|(_, new)| new.key_version != wrapped.key_version),
-            )),
+            Vendor::Azure(azure) => Ok((azure.decrypt(wrapped)?, azure.is_superseded(wrapped))),
         }
     }
 }
