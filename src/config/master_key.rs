@@ -85,7 +85,12 @@ struct KmsKey(Kms);
 impl MasterKey for KmsKey {
     fn wrapping_key(&self) -> Result<WrappingKey, String> {
         let (secret, wrapped) = self.0.generate_data_key().map_err(|error| error.to_string())?;
-        Ok(WrappingKey { secret, kms_ciphertext: wrapped.encode() })
+        // Otherwise credentials that may only encrypt would work until the next start.
+        match self.0.decrypt(&wrapped) {
+            Ok(recovered) if recovered == secret => Ok(WrappingKey { secret, kms_ciphertext: wrapped.encode() }),
+            Ok(_) => Err("the KMS decrypts a new key to other bytes".into()),
+            Err(error) => Err(format!("the KMS does not decrypt a new key, which the next start needs: {error}")),
+        }
     }
 
     fn recover(&self, kms_ciphertext: &[u8]) -> Result<RecoveredKey, RecoverError> {

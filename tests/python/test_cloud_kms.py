@@ -4,12 +4,13 @@ import base64
 import json
 import os
 import threading
+from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.request import urlopen
 
 import pytest
 from client.cluster import CALL_SECONDS
-from test_encryption import Secrets, assert_refused, running, settings
+from test_encryption import Secrets, assert_refused, launch, running, settings
 
 SECRET = "client-secret-of-the-test"
 
@@ -135,3 +136,14 @@ def test_azure_warns_of_an_unused_hsm_and_of_a_rotation_that_it_cannot_follow(tm
     for role in "pd", "node":
         log = (tmp_path / f"{role}.log").read_text()
         assert "keep this one enabled" in log and "master-key.azure.hsm-name has no effect" in log
+
+
+def test_a_key_that_cannot_decrypt_stops_the_first_start(tmp_path, kms):
+    azure = (
+        f'{{ type = "kms", vendor = "azure", key-id = "k", azure = {{ keyvault-url = "{kms.url}", '
+        f'tenant-id = "t", client-id = "c", client-secret = "{SECRET}" }} }}'
+    )
+    kms.oldest = 1
+    with ExitStack() as stack:
+        assert launch(stack, tmp_path, settings(key=azure), None).process.wait(60) != 0
+    assert "does not decrypt a new key" in (tmp_path / "pd.log").read_text()
