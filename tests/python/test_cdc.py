@@ -206,7 +206,7 @@ def test_watch_resolves_more_abandoned_locks_than_the_quota_holds(cluster, key):
 
 def test_the_interval_changes_at_run_time(start):
     with start("cdc-online", config='cdc.min-ts-interval = "10ms"') as cluster:
-        changes = {"cdc.min-ts-interval": "1s", "log-backup.max-flush-interval": "5s"}
+        changes = {"cdc.min-ts-interval": "1s"}
         urllib.request.urlopen(f"{cluster.stores[0].status}/config", json.dumps(changes).encode(), timeout=30).close()
         with closing(Feed(cluster, b"k")) as feed:
             times = list(islice(filter(None, (response.resolved_ts.ts >> 18 for response in feed.responses)), 5))

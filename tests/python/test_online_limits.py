@@ -75,7 +75,7 @@ def test_backups_follow_their_rate_and_file_size(cluster, store, key, tmp_path):
 
 def test_scans_of_feeds_follow_their_rate(cluster, store, key):
     before = commit_mibs(cluster, key)
-    limits = {"cdc.incremental-scan-speed-limit": "1MiB", "cdc.incremental-scan-concurrency": 1}
+    limits = {"cdc.incremental-scan-speed-limit": "1MiB"}
     with changed(store, limits), at_least(1), closing(Feed(cluster, key, before)) as feed:
         assert len(feed.read(cluster.timestamps(1))) > 128
 

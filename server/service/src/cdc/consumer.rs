@@ -55,4 +55,11 @@ impl Budget {
         let [old_scans, recent_scans] = [(); 2].map(|()| Semaphore::new(limits.config.scans));
         Budget { quota, lock_quota, old_scans, recent_scans }
     }
+
+    /// Applies the node's current limit of scans. Each open scan does so at every step, for those that wait behind it.
+    pub(super) fn follow(&self, limits: &CdcLimits) {
+        let scans = limits.scans.permits();
+        self.old_scans.resize(scans);
+        self.recent_scans.resize(scans);
+    }
 }

@@ -94,7 +94,7 @@ impl<'a> Subscription<'a> {
         let (checkpoint, budget) = (registration.checkpoint, subscriber.budget());
         let is_recent = checkpoint.millis() + RECENT_MS > executor::unix_time().millis();
         let places = if is_recent { &budget.recent_scans } else { &budget.old_scans };
-        places.resize(endpoint.limits.scans.permits());
+        budget.follow(&endpoint.limits);
         let _place = places.acquire().await;
         wait_for_room(&**subscriber, || subscriber.check()).await?;
         if registration.selection.is_raw && !endpoint.service.causal_ts.is_above(registration.checkpoint.0) {
@@ -162,6 +162,7 @@ impl<'a> Subscription<'a> {
         let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
         while !scan.is_done() {
             self.wait_for_room().await?;
+            self.feed.subscriber.budget().follow(limits);
             if scan.has_read_locks() && self.feed.has_writes() {
                 base::rare::reached("write during an incremental scan");
                 self.convert_writes().await?;
