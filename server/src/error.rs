@@ -128,6 +128,18 @@ pub enum LogDirError {
     NotEmpty { dir: PathBuf, name: String },
     #[error("{} is inside a directory that the node manages; choose another for the Raft logs", dir.display())]
     Reserved { dir: PathBuf },
+    #[error(
+        "{} is a log file that no move has left there, so it is neither used nor deleted; the node's Raft logs are in {}; take such files, or the link to them, out of the data directory",
+        path.display(),
+        dir.display()
+    )]
+    Stray { path: PathBuf, dir: PathBuf },
+    #[error(
+        "the Raft logs in {} belong to {}, of which this data directory is a copy; give the copy its own with `basalt ctl move-logs`",
+        dir.display(),
+        original.display()
+    )]
+    OfOriginal { dir: PathBuf, original: PathBuf },
 }
 
 fn absent(dir: &Path, recorded: &Path) -> String {

@@ -57,6 +57,9 @@ pub struct NodeIdent {
     /// The log directory of a move whose copy does not count, either not yet or no longer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unused_logs: Option<LogPlace>,
+    /// With format 5: whether a move has left such a copy in the data directory.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) unused_local_logs: bool,
     /// The number of starts. PD rejects a data directory that has recorded too few, because it is a stale copy.
     #[serde(default)]
     pub starts: u64,
@@ -114,7 +117,8 @@ impl IdentFile {
             let mut is_counted = false;
             if let Some(place) = ident.logs.as_mut().filter(|_| is_save) {
                 let next = LogPlace { saves: *state.pending_saves.get_or_insert(place.saves + 1), ..place.clone() };
-                match Owner::new(ident.cluster_id, ident.store_id, ident.starts, &next).store(&next.path).await {
+                let owner = Owner::new((ident.cluster_id, ident.store_id), ident.starts, &state.data_dir, &next);
+                match owner.store(&next.path).await {
                     Ok(()) => (*place, is_counted) = (next, true),
                     // The marks reveal a stale copy too, only later in a start.
                     Err(error) => tracing::warn!(%error, "failed to update the log directory's record"),

@@ -30,11 +30,15 @@ pub(crate) struct Owner {
     pub(crate) id: u64,
     pub(crate) starts: u64,
     pub(crate) saves: u64,
+    /// The data directory that has used the logs last. It tells that one from its copies.
+    #[serde(default)]
+    pub(crate) data_dir: Option<PathBuf>,
 }
 
 impl Owner {
-    pub(crate) fn new(cluster_id: u64, store_id: u64, starts: u64, place: &LogPlace) -> Owner {
-        Owner { format: OWNER_FORMAT, cluster_id, store_id, id: place.id, starts, saves: place.saves }
+    pub(crate) fn new((cluster_id, store_id): (u64, u64), starts: u64, data_dir: &Path, place: &LogPlace) -> Owner {
+        let data_dir = std::path::absolute(data_dir).ok().filter(|dir| dir.to_str().is_some());
+        Owner { format: OWNER_FORMAT, cluster_id, store_id, id: place.id, starts, saves: place.saves, data_dir }
     }
 
     /// Returns `None` if `dir` or its record is absent.

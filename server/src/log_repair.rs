@@ -29,6 +29,7 @@ pub fn check_node_logs<'a>(
 ) -> LocalBoxFuture<'a, Result<Vec<(ShardId, CorruptionReport)>, NodeError>> {
     Box::pin(async move {
         let (ident, _lock) = lock_stopped_node(data_dir, &source, log).await?;
+        crate::log_dir::refuse_copy(data_dir, &ident).await?;
         let mut engines = Vec::new();
         for shard in (0..ident.shards).map(ShardId) {
             let (source, dir) = (source.clone(), shard_dir(data_dir, shard).join("engine"));

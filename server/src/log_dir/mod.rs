@@ -40,6 +40,7 @@ impl Logs {
         {
             match owner::lock_own(ident, wanted).await {
                 Ok(lock) => {
+                    transfer::all_log_files(ident, wanted).await?;
                     let path = wanted.to_owned();
                     let rename = move |ident: &mut NodeIdent| ident.rename_log_dir(path);
                     IdentFile::new(data_dir.to_owned()).update(rename).await?;
@@ -82,6 +83,8 @@ impl Logs {
         }
         if let Err(error) = transfer::delete_unused(data_dir, &node.ident_file).await {
             tracing::warn!(%error, "failed to delete an unused copy of the Raft logs; the next start tries again");
+        } else if let Err(error) = transfer::check_no_strays(data_dir, ident).await {
+            tracing::warn!("{error}");
         }
         // As for the data directory, only the end of the process may release the lock.
         if executor::io_kind() != executor::IoKind::Sim {
@@ -99,6 +102,15 @@ pub(crate) async fn check_destination(config: &NodeConfig) -> Result<(), NodeErr
             owner::check_free(&config.data_dir, ident.as_ref(), dir).await
         }
         _ => Ok(()),
+    }
+}
+
+/// Refuses a copy of a data directory that still names the logs of the original, which a repair would change.
+pub(crate) async fn refuse_copy(data_dir: &Path, ident: &NodeIdent) -> Result<(), NodeError> {
+    let Some(dir) = ident.log_dir() else { return Ok(()) };
+    match owner::other_user(dir, data_dir).await {
+        Some(original) => Err(LogDirError::OfOriginal { dir: dir.to_owned(), original }.into()),
+        None => Ok(()),
     }
 }
 
@@ -159,7 +171,9 @@ pub async fn move_node_logs(data_dir: &Path, to: Option<&Path>) -> Result<(), No
     NodeIdent::load_existing(data_dir).await?;
     let _lock = executor::fs::lock_dir(data_dir).await.map_err(|error| crate::error::lock_error(data_dir, error))?;
     let (mut logs, file) = (Logs::find_at(data_dir, to, true).await?, IdentFile::new(data_dir.to_owned()));
-    if NodeIdent::load_existing(data_dir).await?.log_dir() != to {
+    let ident = NodeIdent::load_existing(data_dir).await?;
+    transfer::all_log_files(&ident, ident.log_root(data_dir)).await?;
+    if ident.log_dir() != to {
         transfer::move_logs(data_dir, &file, &mut logs.lock, to).await?;
     }
     transfer::delete_unused(data_dir, &file).await

@@ -1,7 +1,7 @@
 //! Decides whether a directory has a node's current logs, or is free to receive them.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use executor::fs::DirLock;
 
@@ -50,13 +50,45 @@ fn is_of_store(owner: &Owner, ident: &NodeIdent) -> bool {
     (owner.cluster_id, owner.store_id) == (ident.cluster_id, ident.store_id)
 }
 
+/// Returns the data directory that has used the logs in `dir` last, if it still needs them and is not `data_dir`.
+pub(super) async fn other_user(dir: &Path, data_dir: &Path) -> Option<PathBuf> {
+    let Owner { id, data_dir: last, .. } = Owner::load(dir).await.ok()??;
+    let last = last?;
+    let place = NodeIdent::load(&last).await.ok()??.logs?;
+    let needs_them = place.id == id && resolve(&place.path).await == resolve(dir).await;
+    (needs_them && resolve(&last).await != resolve(data_dir).await).then_some(last)
+}
+
+/// Returns whether `dir` is in one of the directories of `root` that the node deletes and scans.
+fn is_managed(root: &Path, dir: &Path) -> bool {
+    let top = dir.strip_prefix(root).ok().and_then(|rest| rest.iter().next()?.to_str());
+    top.is_some_and(|top| top == "import" || top.starts_with("shard-"))
+}
+
+/// Returns the absolute form of `path` without links and `..`. Its last parts need not exist.
+async fn resolve(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_default();
+    if executor::io_kind() == executor::IoKind::Sim {
+        return path;
+    }
+    let step = |mut resolved: PathBuf, part: Component<'_>| {
+        if part == Component::ParentDir {
+            resolved.pop();
+        } else {
+            resolved.push(part);
+        }
+        resolved.canonicalize().unwrap_or(resolved)
+    };
+    executor::blocking(executor::Class::Background, move || path.components().fold(PathBuf::new(), step)).await
+}
+
 /// Checks that `dir` is absent or empty, or has only the copy that the node's last move has left.
 pub(super) async fn check_free(data_dir: &Path, ident: Option<&NodeIdent>, dir: &Path) -> Result<(), NodeError> {
-    // The node deletes and scans these directories.
-    let top =
-        dir.strip_prefix(std::path::absolute(data_dir).unwrap_or_default()).ok().and_then(|rest| rest.iter().next());
-    if top.and_then(|top| top.to_str()).is_some_and(|top| top == "import" || top.starts_with("shard-")) {
-        return Err(LogDirError::Reserved { dir: dir.to_owned() }.into());
+    let data_dir = std::path::absolute(data_dir).unwrap_or_default();
+    for root in ident.and_then(NodeIdent::log_dir).into_iter().chain([data_dir.as_path()]) {
+        if is_managed(root, dir) || is_managed(&resolve(root).await, &resolve(dir).await) {
+            return Err(LogDirError::Reserved { dir: dir.to_owned() }.into());
+        }
     }
     if let Some(owner) = Owner::load(dir).await? {
         let unused = ident.and_then(|ident| ident.unused_logs.as_ref());

@@ -5,6 +5,7 @@
 //! ```
 //!
 //! Only the fourth step, which is atomic, changes which copy counts. [`delete_unused`] deletes the other copy.
+//! It deletes only what `node.json` records as such: logs that were put somewhere by hand may be the only ones.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use executor::fs::DirLock;
 use executor::{LogFile, LogSync};
 
 use super::owner::{self, PROBE_FILE};
-use crate::error::io_error;
+use crate::error::{LogDirError, io_error};
 use crate::ident::IdentFile;
 use crate::log_place::{LogPlace, OWNER_FILE, Owner};
 use crate::{NodeError, NodeIdent};
@@ -30,14 +31,12 @@ pub(super) async fn move_logs(
     if let Some(dir) = to {
         owner::check_free(data_dir, Some(&ident), dir).await?;
     }
-    let files = log_files(ident.log_root(data_dir)).await?;
-    for shard in (0..ident.shards).map(ShardId).filter(|shard| ident.mark(*shard).log > 0) {
-        let path = ident.shard_log_dir(data_dir, shard);
-        if !files.iter().any(|name| ident.log_root(data_dir).join(name).starts_with(&path)) {
-            return Err(NodeError::Missing { path });
-        }
-    }
+    let files = all_log_files(&ident, ident.log_root(data_dir)).await?;
     delete_unused(data_dir, file).await?;
+    if to.is_none() {
+        check_no_strays(data_dir, &ident).await?;
+        file.update(|ident| ident.unused_local_logs = true).await?;
+    }
     let place = to.map(|dir| LogPlace { path: dir.to_owned(), id: executor::with_rng(base::Prng::next_u64), saves: 0 });
     let (from, root) = (ident.log_root(data_dir), to.unwrap_or(data_dir));
     tracing::info!(from = %from.display(), to = %root.display(), files = files.len(), "moving the Raft logs");
@@ -50,7 +49,12 @@ pub(super) async fn move_logs(
         let _ = delete_logs(root).await;
         return Err(error);
     }
-    file.update(move |ident| ident.switch_logs(place)).await?;
+    let leaves_local_logs = ident.logs.is_none() && !files.is_empty();
+    let switch = move |ident: &mut NodeIdent| {
+        ident.switch_logs(place);
+        ident.unused_local_logs = leaves_local_logs;
+    };
+    file.update(switch).await?;
     *lock = new_lock;
     if !files.is_empty() {
         base::rare::reached("Raft logs moved");
@@ -70,7 +74,7 @@ async fn claim(data_dir: &Path, file: &IdentFile, place: &LogPlace) -> Result<Di
     remove_file(&probe).await?;
     let unused = place.clone();
     let ident = file.update(move |ident| ident.unused_logs = Some(unused)).await?;
-    Owner::new(ident.cluster_id, ident.store_id, ident.starts, place).store(dir).await?;
+    Owner::new((ident.cluster_id, ident.store_id), ident.starts, data_dir, place).store(dir).await?;
     Ok(lock)
 }
 
@@ -88,12 +92,7 @@ async fn copy(from: &Path, to: &Path, files: &[PathBuf]) -> Result<(), NodeError
 /// Deletes the copies that do not count. The caller must have found the logs that do.
 pub(super) async fn delete_unused(data_dir: &Path, file: &IdentFile) -> Result<(), NodeError> {
     let ident = NodeIdent::load_existing(data_dir).await?;
-    let mut has_local_copy = false;
-    if ident.logs.is_some() {
-        for shard in shard_names(data_dir).await? {
-            has_local_copy |= !list(&data_dir.join(shard).join("log")).await?.is_empty();
-        }
-    }
+    let has_local_copy = ident.logs.is_some() && ident.unused_local_logs;
     if !has_local_copy && ident.unused_logs.is_none() {
         return Ok(());
     }
@@ -101,9 +100,13 @@ pub(super) async fn delete_unused(data_dir: &Path, file: &IdentFile) -> Result<(
     file.update(|_| {}).await?;
     if has_local_copy {
         delete_logs(data_dir).await?;
+        file.update(|ident| ident.unused_local_logs = false).await?;
     }
     let Some(LogPlace { path: dir, id, .. }) = &ident.unused_logs else { return Ok(()) };
-    if Owner::load(dir).await?.is_some_and(|owner| owner.id == *id) {
+    if let Some(original) = owner::other_user(dir, data_dir).await {
+        let (dir, original) = (dir.display(), original.display());
+        tracing::warn!("the Raft logs in {dir} were copied but not deleted, because {original} still needs them");
+    } else if Owner::load(dir).await?.is_some_and(|owner| owner.id == *id) {
         let _lock = owner::lock(dir).await?;
         for shard in shard_names(dir).await? {
             executor::fs::remove_dir_all(dir.join(shard)).await.map_err(io_error("delete the logs in", dir))?;
@@ -119,11 +122,34 @@ pub(super) async fn delete_unused(data_dir: &Path, file: &IdentFile) -> Result<(
 async fn delete_logs(root: &Path) -> Result<(), NodeError> {
     for shard in shard_names(root).await? {
         let dir = root.join(shard).join("log");
-        for name in list(&dir).await?.iter().filter(|name| name.contains(".raftlog") || *name == PROBE_FILE) {
+        // Removing this file syncs the directory, and with it the removals of a process that was killed.
+        let _ = executor::fs::write_atomic(dir.join(PROBE_FILE), &[]).await;
+        for name in list(&dir).await?.iter().filter(|name| name.contains(".raftlog") || name.starts_with(PROBE_FILE)) {
             remove_file(&dir.join(name)).await?;
         }
     }
     Ok(())
+}
+
+/// Fails if the data directory has log files although the logs are in a log directory.
+pub(super) async fn check_no_strays(data_dir: &Path, ident: &NodeIdent) -> Result<(), NodeError> {
+    let Some(dir) = ident.log_dir() else { return Ok(()) };
+    match log_files(data_dir).await?.first() {
+        Some(name) => Err(LogDirError::Stray { path: data_dir.join(name), dir: dir.to_owned() }.into()),
+        None => Ok(()),
+    }
+}
+
+/// Like [`log_files`], but fails if a shard that has had a log has none in `root`.
+pub(super) async fn all_log_files(ident: &NodeIdent, root: &Path) -> Result<Vec<PathBuf>, NodeError> {
+    let files = log_files(root).await?;
+    for shard in (0..ident.shards).map(ShardId).filter(|shard| ident.mark(*shard).log > 0) {
+        let path = crate::shard_dir(root, shard).join("log");
+        if !files.iter().any(|name| root.join(name).starts_with(&path)) {
+            return Err(NodeError::Missing { path });
+        }
+    }
+    Ok(files)
 }
 
 /// Returns the log files of all shards in `root`, relative to it.
