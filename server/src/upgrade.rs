@@ -93,7 +93,7 @@ impl Upgrader {
             let is_done = Box::pin(self.exchange_levels()).await.inspect_err(log).unwrap_or(false);
             let period = self.node.settings().store_heartbeat;
             pause = if is_done { period } else { pause.min(period) };
-            executor::sleep(pause).await;
+            crate::coordinator::pause::pause(&self.node, &self.coordinator, |new| pause.min(new.store_heartbeat)).await;
             pause = pause.saturating_mul(2);
         }
     }

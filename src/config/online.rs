@@ -17,6 +17,8 @@ use super::{Config, Machine, Notes, Role, Sizing};
 use crate::logging::LogFilter;
 
 pub(super) const LOG_LEVEL: &str = "log.level";
+/// A smaller `coprocessor.region-split-size` is taken for a number that lacks its unit. A reset undoes no split.
+const SPLIT_BYTES_MIN: u64 = 16 << 10;
 
 type Load = Box<dyn Fn() -> Result<(Config, Notes)> + Send + Sync>;
 
@@ -129,15 +131,17 @@ impl LiveConfig {
             }
         }
         while let Err(error) = self.resolve() {
-            // The override to blame is one without which the error is gone or different.
+            // The override to blame is one without which the error is gone, or else different.
             let reason = crate::error_chain(&error);
             let keys = || self.temporary.keys().chain(self.stored.keys());
-            let is_cause = |key: &&String| {
+            let error_without = |key: &str| {
                 let mut without = self.clone();
                 without.end_override(key);
-                without.resolve().err().is_none_or(|other| crate::error_chain(&other) != reason)
+                without.resolve().err().map(|other| crate::error_chain(&other))
             };
-            let Some(key) = keys().find(is_cause).or_else(|| keys().next()).cloned() else { return Err(error) };
+            let cause = keys().find(|key| error_without(key).is_none());
+            let cause = cause.or_else(|| keys().find(|key| error_without(key).as_ref() != Some(&reason)));
+            let Some(key) = cause.or_else(|| keys().next()).cloned() else { return Err(error) };
             self.end_override(&key).iter().for_each(|own| end(&key, own, &reason));
         }
         Ok(warnings)
@@ -165,8 +169,14 @@ impl LiveConfig {
                 continue;
             }
             // A tool that sets a key back to its configured value leaves no override behind.
-            let wanted = json!(parse(key, value)?)[key].take();
+            let parsed = parse(key, value)?;
+            let wanted = json!(parsed)[key].take();
             let is_configured = [&on_disk, &self.configured].iter().all(|layer| json!(layer.config)[key] == wanted);
+            ensure!(
+                is_configured || parsed.region_split_size >= SPLIT_BYTES_MIN,
+                "{key} would be {} bytes, and every region would split at once; add a unit, as in 256MiB",
+                parsed.region_split_size
+            );
             if !is_configured || self.stored.contains_key(key) {
                 let overrides = if is_persistent { &mut self.stored } else { &mut self.temporary };
                 overrides.insert(key.to_owned(), Override { value: value.clone(), configured: on_disk.value(key) });

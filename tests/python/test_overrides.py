@@ -97,3 +97,15 @@ def test_ctl_checks_all_nodes_first_and_names_those_that_it_misses(site):
     assert limit_mib(stores[0]) == 0
     ctl("config", "set", "max-replicas", "1")
     assert ctl.json("config", "show", "replication")["max-replicas"] == 1
+
+
+def test_a_smaller_budget_ends_only_the_override_that_does_not_fit(site):
+    store = site.start(config='memory-usage-limit = "2GiB"')
+    values = {"basalt.row-cache": 0, "storage.block-cache.capacity": "800MiB", LIMIT: "7MiB"}
+    assert send(store.status, "POST /config", values) == (200, "")
+    assert set(json.loads(send(site.start().status, "GET /config/overrides")[1])) == {"basalt.row-cache", LIMIT}
+
+
+def test_a_split_size_without_its_unit_is_refused(site):
+    site.start()
+    assert "add a unit" in site.ctl.error("config", "set", "coprocessor.region-split-size", "256")

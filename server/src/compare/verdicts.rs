@@ -24,14 +24,17 @@ pub(crate) async fn load(coordinator: &Coordinator) -> Result<Arc<Verdicts>, Nod
     Ok(current)
 }
 
+/// A long interval of the store heartbeats must not outlast its correction.
+const PERIOD_MAX: std::time::Duration = std::time::Duration::from_secs(60);
+
 /// Runs until the node stops. `current` is the result of [`load`].
 pub(crate) async fn follow(node: Arc<Node>, coordinator: Rc<Coordinator>, mut current: Arc<Verdicts>) {
     let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     let (sender, mut requests) = executor::mailbox(16);
     node.verdict_reloads.get_or_init(|| sender);
     loop {
-        let mut replies =
-            Vec::from_iter(executor::timeout(node.settings().store_heartbeat, requests.recv()).await.ok().flatten());
+        let period = node.settings().store_heartbeat.min(PERIOD_MAX);
+        let mut replies = Vec::from_iter(executor::timeout(period, requests.recv()).await.ok().flatten());
         replies.extend(std::iter::from_fn(|| requests.try_recv()));
         match Box::pin(pd.poll_differences()).await {
             Ok(found) => {

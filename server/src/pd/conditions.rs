@@ -12,6 +12,7 @@ use shard::status::corrupt_files;
 
 use crate::Node;
 use crate::coordinator::Coordinator;
+use crate::coordinator::pause::pause;
 
 /// Longer than PD needs to notice a dead store, which is then not mistaken for a cut link.
 const SILENCE: Duration = Duration::from_secs(25);
@@ -34,7 +35,8 @@ pub(crate) async fn post(node: Arc<Node>, coordinator: Rc<Coordinator>) {
             let outcome = Box::pin(pd.post_conditions(host.node.store.0, conditions.clone())).await;
             (posted, renew_at) = (outcome.is_ok().then_some(conditions), executor::now() + Notice::LIFETIME / 4);
         }
-        executor::sleep(if is_healthy { node.settings().store_heartbeat } else { RECHECK_INTERVAL }).await;
+        pause(&node, &coordinator, |settings| if is_healthy { settings.store_heartbeat } else { RECHECK_INTERVAL })
+            .await;
     }
 }
 

@@ -8,6 +8,7 @@ use shard::ApiMode;
 
 use crate::Node;
 use crate::coordinator::Coordinator;
+use crate::coordinator::pause::pause;
 use crate::error::{NodeError, pd_error};
 
 /// Fetches the settings once per `period`. The last ones stay in force while PD is unavailable.
@@ -16,7 +17,7 @@ pub(crate) async fn follow(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         if let Err(error) = fetch(&node, &coordinator).await {
             tracing::debug!(%error, "failed to fetch the default resource groups");
         }
-        executor::sleep(node.settings().store_heartbeat).await;
+        pause(&node, &coordinator, |settings| settings.store_heartbeat).await;
     }
 }
 

@@ -14,6 +14,10 @@ pub async fn change_settings(shard: &Rc<Shard>, settings: ShardConfig) {
     let settings = Rc::new(settings);
     let before = shard.ctx.settings.replace(settings.clone());
     [Background::Maintenance, Background::EngineMonitor].into_iter().for_each(|task| shard.run_state.wake(task));
+    if settings.maintenance.scrub_bytes_per_second != before.maintenance.scrub_bytes_per_second {
+        // At a tiny rate, the scrub would wait for days.
+        shard.run_state.wake(Background::Scrub);
+    }
     if settings.range_cache.bytes_max != before.range_cache.bytes_max {
         shard.range_cache().resize(settings.range_cache.bytes_max);
         evict_idle_runs(shard);
