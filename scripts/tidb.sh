@@ -87,9 +87,9 @@ run() {
 
 command=${1:-}
 case $command in
-  build | start | test | suite | realtikv | differential | workloads | backup | authorization | bench | sysbench) shift ;;
+  build | start | test | suite | realtikv | differential | workloads | backup | authorization | bench | sysbench | cache) shift ;;
   *)
-    echo "usage: scripts/tidb.sh build|start|test|suite|realtikv|differential|workloads|backup|authorization|bench|sysbench [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh build|start|test|suite|realtikv|differential|workloads|backup|authorization|bench|sysbench|cache [OPTION...]" >&2
     exit 2
     ;;
 esac
