@@ -21,7 +21,7 @@ use url::Url;
 use self::settings::Credentials;
 use crate::backend::{Entry, Source};
 use crate::cloud::http::{Connector, Sharing};
-use crate::cloud::rest::{self, Patience};
+use crate::cloud::rest::{self, Backoff};
 use crate::cloud::retry::{Transport, WHILE_BUSY};
 use crate::cloud::settings::{join, process_env};
 use crate::cloud::tokens::Tokens;
@@ -117,7 +117,7 @@ impl Bucket for Client {
     /// `object_store` deletes only in batches, which not every kind of account and signature allows.
     fn delete(&self, key: &str) -> Result<()> {
         let request = rest::request(Method::DELETE, &join(&self.container, key.split('/')), &[], Bytes::new())?;
-        block_on(rest::exchange(&self.transport, &request, Patience::LONG))?.success().map(drop)
+        block_on(rest::exchange(&self.transport, &request, Backoff::LONG))?.success().map(drop)
     }
 }
 

@@ -11,7 +11,7 @@ use url::{Url, form_urlencoded};
 
 use super::http::{Connector, Sharing};
 use super::jwt::Jwt;
-use super::rest::{self, Patience};
+use super::rest::{self, Backoff};
 use super::retry::is_busy;
 use super::settings::read_file;
 use crate::{Error, ErrorKind, Result};
@@ -69,7 +69,7 @@ impl Grant {
     pub(crate) async fn fetch(&self, sharing: Sharing) -> Result<(HeaderValue, Duration)> {
         let (Grant::Form { url, .. } | Grant::Machine { url, .. } | Grant::Impersonation { url, .. }) = self;
         let (transport, request) = (Connector::with(url, sharing)?.transport(), self.request(sharing).await?);
-        let reply = rest::exchange(&transport, &request, Patience::SHORT).await?;
+        let reply = rest::exchange(&transport, &request, Backoff::SHORT).await?;
         if !reply.status.is_success() {
             let kind = if is_busy(reply.status) { ErrorKind::Unavailable } else { ErrorKind::PermissionDenied };
             return Err(Error::new(kind, format!("the token server answered {}", reply.describe())));

@@ -16,17 +16,16 @@ use crate::{Error, ErrorKind, Result, random_iv};
 
 /// The pauses between the attempts at a busy server. Each may be twice as long as the one before.
 #[derive(Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct Backoff {
     next: Duration,
     retries: usize,
 }
 
-impl Patience {
+impl Backoff {
     /// Minutes, for a request of a backup.
-    pub(crate) const LONG: Patience =
-        Patience { next: WHILE_BUSY.backoff.init_backoff, retries: WHILE_BUSY.max_retries };
+    pub(crate) const LONG: Backoff = Backoff { next: WHILE_BUSY.backoff.init_backoff, retries: WHILE_BUSY.max_retries };
     /// Up to 13 s, for tokens and keys.
-    pub(crate) const SHORT: Patience = Patience { next: Duration::from_millis(200), retries: 6 };
+    pub(crate) const SHORT: Backoff = Backoff { next: Duration::from_millis(200), retries: 6 };
 
     /// Waits, and returns whether to try again.
     pub(crate) async fn pause(&mut self) -> bool {
@@ -35,7 +34,7 @@ impl Patience {
         }
         let share = random_iv().map_or(1., |random| 0.5 + f64::from(random[0]) / 512.);
         sleep(self.next.mul_f64(share)).await;
-        *self = Patience { next: WHILE_BUSY.backoff.max_backoff.min(self.next * 2), retries: self.retries - 1 };
+        *self = Backoff { next: WHILE_BUSY.backoff.max_backoff.min(self.next * 2), retries: self.retries - 1 };
         true
     }
 }
@@ -114,24 +113,20 @@ pub(crate) fn post_json(url: &Url, body: &Value) -> Result<HttpRequest> {
 }
 
 /// Repeats `request` while the server is busy, and returns the last response.
-pub(crate) async fn send(
-    transport: &Transport,
-    request: &HttpRequest,
-    patience: &mut Patience,
-) -> Result<HttpResponse> {
+pub(crate) async fn send(transport: &Transport, request: &HttpRequest, backoff: &mut Backoff) -> Result<HttpResponse> {
     loop {
         let response = transport.call(request.clone()).await?;
-        if !is_busy(response.status()) || !patience.pause().await {
+        if !is_busy(response.status()) || !backoff.pause().await {
             return Ok(response);
         }
     }
 }
 
 /// Like [`send`], and also repeats `request` if the response breaks off.
-pub(crate) async fn exchange(transport: &Transport, request: &HttpRequest, mut patience: Patience) -> Result<Reply> {
+pub(crate) async fn exchange(transport: &Transport, request: &HttpRequest, mut backoff: Backoff) -> Result<Reply> {
     loop {
-        let reply = Reply::of(send(transport, request, &mut patience).await?).await;
-        if reply.is_ok() || !patience.pause().await {
+        let reply = Reply::of(send(transport, request, &mut backoff).await?).await;
+        if reply.is_ok() || !backoff.pause().await {
             return reply;
         }
     }

@@ -10,7 +10,7 @@ use url::Url;
 use super::Client;
 use crate::backend::Source;
 use crate::cloud::objects;
-use crate::cloud::rest::{self, Patience, Reply};
+use crate::cloud::rest::{self, Backoff, Reply};
 use crate::cloud::retry::Transport;
 use crate::threads::block_on;
 use crate::{Error, ErrorKind, Result};
@@ -25,17 +25,17 @@ struct Download {
     size: u64,
     offset: u64,
     body: BoxStream<'static, std::result::Result<Bytes, HttpError>>,
-    patience: Patience,
+    backoff: Backoff,
 }
 
 pub(super) fn open(client: &Client, key: &str) -> Result<(u64, Source<Bytes>)> {
-    let (transport, url, mut patience) =
-        (client.transport.clone(), client.object(key, &[("alt", "media")]), Patience::LONG);
-    let response = block_on(get(&transport, &url, &[], &mut patience))?;
+    let (transport, url, mut backoff) =
+        (client.transport.clone(), client.object(key, &[("alt", "media")]), Backoff::LONG);
+    let response = block_on(get(&transport, &url, &[], &mut backoff))?;
     let size = number(&response, "content-length").or(number(&response, "x-goog-stored-content-length"));
     let (size, generation) = (size.ok_or_else(rest::malformed)?, number(&response, GENERATION));
     let body = response.into_body().bytes_stream();
-    let download = Download { transport, url, generation, size, offset: 0, body, patience };
+    let download = Download { transport, url, generation, size, offset: 0, body, backoff };
     Ok((size, objects::chunks(stream::try_unfold(download, Download::next))))
 }
 
@@ -51,11 +51,11 @@ impl Download {
                 Some(Err(error)) => error.into(),
                 None => rest::malformed(),
             };
-            if self.generation.is_none() || !self.patience.pause().await {
+            if self.generation.is_none() || !self.backoff.pause().await {
                 return Err(error);
             }
             let range = format!("bytes={}-", self.offset);
-            let response = get(&self.transport, &self.url, &[("range", &range)], &mut self.patience).await?;
+            let response = get(&self.transport, &self.url, &[("range", &range)], &mut self.backoff).await?;
             if number(&response, GENERATION) != self.generation {
                 return Err(Error::new(ErrorKind::Unavailable, "the file was replaced while it was read"));
             } else if response.status() != StatusCode::PARTIAL_CONTENT && self.offset > 0 {
@@ -70,10 +70,10 @@ async fn get(
     transport: &Transport,
     url: &Url,
     headers: &[(&'static str, &str)],
-    patience: &mut Patience,
+    backoff: &mut Backoff,
 ) -> Result<HttpResponse> {
     let request = rest::request(Method::GET, url, headers, Bytes::new())?;
-    let response = rest::send(transport, &request, patience).await?;
+    let response = rest::send(transport, &request, backoff).await?;
     if response.status().is_success() { Ok(response) } else { Err(Reply::of(response).await?.refusal()) }
 }
 

@@ -17,7 +17,7 @@ use url::Url;
 use crate::Result;
 use crate::backend::{Entry, Source};
 use crate::cloud::http::{Connector, Sharing};
-use crate::cloud::rest::{self, Patience, Reply};
+use crate::cloud::rest::{self, Backoff, Reply};
 use crate::cloud::retry::Transport;
 use crate::cloud::settings::{check, is_label, is_name, join, process_env, server_url};
 use crate::cloud::tokens::Tokens;
@@ -69,7 +69,7 @@ impl Client {
     }
 
     fn exchange(&self, request: &HttpRequest) -> Result<Reply> {
-        block_on(rest::exchange(&self.transport, request, Patience::LONG))
+        block_on(rest::exchange(&self.transport, request, Backoff::LONG))
     }
 
     /// Makes a request without a body, which must succeed.

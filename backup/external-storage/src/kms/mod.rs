@@ -13,7 +13,7 @@ use url::Url;
 pub use self::aws::KmsConfig;
 use crate::cloud::grant::Grant;
 use crate::cloud::http::{Connector, Sharing};
-use crate::cloud::rest::{self, Patience, Reply};
+use crate::cloud::rest::{self, Backoff, Reply};
 use crate::cloud::retry::is_busy;
 use crate::cloud::tokens::Tokens;
 use crate::{Error, ErrorKind, random_iv, threads};
@@ -174,7 +174,7 @@ fn post(url: &Url, grant: Grant, body: &Value) -> Result<Reply, KmsError> {
     let call = async {
         let transport =
             Connector::with(url, Sharing::Alone)?.transport().with_tokens(Tokens::of(grant, Sharing::Alone));
-        rest::exchange(&transport, &rest::post_json(url, body)?, Patience::SHORT).await
+        rest::exchange(&transport, &rest::post_json(url, body)?, Backoff::SHORT).await
     };
     run(async { call.await.map_err(|error| before_request(error.context(url.origin().ascii_serialization()))) })
 }
