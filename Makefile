@@ -146,7 +146,7 @@ tiup-test:
 fuzz:
 	scripts/fuzz.sh $(or $(MINUTES),10) $(DECODER)
 
-## Run a cluster from each product of `make dist`, with the checkout and the build directories hidden. Needs root.
+## Run a cluster from each product of `make dist` and on each I/O backend, with the checkout hidden. Needs root.
 dist-test:
 	scripts/dist-test.sh
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a cluster from each product of `make dist`: the package, the tarball and the binary that cargo has installed. The
 # README's program, which uses the tikv-client crate, then writes to it. The tarball also runs on the oldest supported
-# glibc, unless BASALT_GLIBC=system. Needs root.
+# glibc, unless BASALT_GLIBC=system, and on each I/O backend. Needs root and io_uring.
 #
 # Each run has private mount, network and PID namespaces. They hide the checkout and all build directories, keep the
 # package's files off this machine, and leave the default ports free.
@@ -37,11 +37,11 @@ isolate() {
   done
 }
 
-# Runs a unit's command as its user. Sets `started` to the process.
+# start_unit FILE [FLAG...]: runs a unit's command as its user. Sets `started` to the process.
 start_unit() {
   local command
   read -ra command < <(sed -n 's/^ExecStart=\(.*\) .OPTIONS$/\1/p' "$1")
-  setpriv --reuid basalt --regid basalt --clear-groups "${command[@]}" >>"$work/$product.log" 2>&1 &
+  setpriv --reuid basalt --regid basalt --clear-groups "${command[@]}" "${@:2}" >>"$work/$product.log" 2>&1 &
   started=$!
 }
 
@@ -65,14 +65,15 @@ check_profile() {
   wait "$reader" && grep -qE '(shard|service|net)::' "$work/profile.log"
 }
 
+# run_units DIRECTORY [FLAG...]
 run_units() {
   local pd
   if command -v systemd-analyze >/dev/null; then
     systemd-analyze verify --man=no "$1"/basalt-{pd,node}.service || fail "systemd refuses the units"
   fi
-  start_unit "$1/basalt-pd.service"
+  start_unit "$1/basalt-pd.service" "${@:2}"
   pd=$started
-  start_unit "$1/basalt-node.service"
+  start_unit "$1/basalt-node.service" "${@:2}"
   check_cluster
   for pid in "$started" "$pd"; do
     kill "$pid"
@@ -107,6 +108,12 @@ test_tarball() {
   run_units /etc/systemd/system
 }
 
+# No other suite runs the backends as this compiler and these headers build them.
+test_backend() {
+  install_tarball
+  run_units /etc/systemd/system --io "$1"
+}
+
 test_oldest_glibc() {
   local glibc=/usr/local/glibc loader
   install_tarball
@@ -131,7 +138,10 @@ if [ "${1:-}" = --inside ]; then
   shift 3
   cd "$work"
   isolate "$@"
-  "test_$product"
+  case $product in
+    io-*) test_backend "${product#io-}" ;;
+    *) "test_$product" ;;
+  esac
   exit
 fi
 
@@ -153,7 +163,7 @@ if command -v go >/dev/null; then
 else
   echo "SKIPPED: the CPU profiles, since Go is not installed"
 fi
-products=(package tarball cargo)
+products=(package tarball cargo io-{uring,uring-basic,glommio,epoll})
 if [ "${BASALT_GLIBC:-oldest}" != system ]; then
   toolchain=$(portable_toolchain)
   mkdir "$work/glibc"

@@ -97,6 +97,17 @@ choose_rocksdb() {
   fi
 }
 
+# Makes the headers of $CC define __BYTE_ORDER for glommio's liburing, which tests it without including <endian.h>.
+#
+# Under liburing's _XOPEN_SOURCE, an old glibc such as 2.28 leaves it undefined. liburing then takes the machine for
+# big-endian and swaps the halves of each poll mask, so a sleeping core never wakes.
+define_byte_order() {
+  local compiler macros
+  read -ra compiler <<<"${CC:-cc} ${CFLAGS:-}"
+  macros=$("${compiler[@]}" -D_XOPEN_SOURCE=500 -include sys/socket.h -include time.h -E -dM -x c /dev/null)
+  [[ $macros == *"#define __BYTE_ORDER "* ]] || export CFLAGS="${CFLAGS:+$CFLAGS }-D_DEFAULT_SOURCE="
+}
+
 set_up_build() {
   BASALT_ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
   # A script that another one calls inherits the environment.
@@ -112,6 +123,7 @@ set_up_build() {
     [[ ${CC:-} == *ccache* ]] || export CC="ccache ${CC:-cc}"
     [[ ${CXX:-} == *ccache* ]] || export CXX="ccache ${CXX:-c++}"
   fi
+  define_byte_order
 
   choose_rocksdb || return
   export PATH=$BASALT_ROOT/scripts/bin:$PATH

@@ -32,6 +32,7 @@ exec "$tools-gcc" "-specs=$("$tools-gcc" -print-file-name=builtin.specs)" "-L$pr
 END
   chmod +x "$prefix/static/gcc"
   export CC="ccache $tools-gcc" CXX="ccache $tools-g++"
+  define_byte_order
   export "CARGO_TARGET_$(uname -m | tr '[:lower:]' '[:upper:]')_UNKNOWN_LINUX_GNU_LINKER=$prefix/static/gcc"
 }
 
