@@ -56,7 +56,9 @@ commands! {
     ScanRequest, ScanResponse, kv_scan;
     RawGetRequest, RawGetResponse, raw_get;
     RawPutRequest, RawPutResponse, raw_put;
+    RawBatchPutRequest, RawBatchPutResponse, raw_batch_put;
     RawDeleteRequest, RawDeleteResponse, raw_delete;
+    RawBatchDeleteRequest, RawBatchDeleteResponse, raw_batch_delete;
     RawScanRequest, RawScanResponse, raw_scan;
     SplitRegionRequest, SplitRegionResponse, split_region;
     ScanLockRequest, ScanLockResponse, kv_scan_lock;

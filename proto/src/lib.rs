@@ -42,7 +42,7 @@ macro_rules! packages {
 packages! {
     /// The backup service, external storage and the metadata of a backup.
     backup = "backup";
-    /// The services that only Basalt's nodes have: the comparison of replicas, imports and restores.
+    /// The services that only Basalt's nodes have: the comparison of replicas, imports, restores and mirrors.
     basalt = "basalt";
     /// Change data capture.
     cdcpb = "cdcpb";

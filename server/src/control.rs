@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use base::StoreId;
 use executor::Class;
+use pd_client::StoredRange;
 use proto::{metapb, pdpb};
 use shard::{CoordinatorMessage, Reply};
 
@@ -18,6 +19,7 @@ use crate::coordinator::regions::{
 use crate::coordinator::stale_peer::check_stale_peer;
 use crate::error::{NodeError, pd_error};
 use crate::log_backup::{gaps, service, urgent};
+use crate::mirror;
 
 /// Handles a control message that is addressed to the coordinator.
 pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage) {
@@ -52,6 +54,14 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
         }
         CoordinatorMessage::CloseGap { id, logged_at, reply } => {
             respond(reply, gaps::close(coordinator.clone(), id, logged_at))
+        }
+        CoordinatorMessage::MirrorGap { id, start, end, step, reply } => {
+            respond(reply, mirror::gaps::record(coordinator.clone(), id, StoredRange { start, end }, step))
+        }
+        CoordinatorMessage::RefreshMirror => coordinator.mirror.wake.notify(),
+        CoordinatorMessage::ReloadMirror { reply } => {
+            let coordinator = coordinator.clone();
+            respond(reply, async move { mirror::reload(&coordinator).await.is_ok() })
         }
         CoordinatorMessage::Wait { id, wait, on_deadlock } => add_wait(coordinator, id, wait, on_deadlock),
         CoordinatorMessage::WaitEnded { txn, id } => remove_wait(coordinator, txn, id),

@@ -51,6 +51,10 @@ pub(crate) fn start(
     let cdc = service::cdc::CdcEndpoint::new(&service, node.cdc_limits.clone());
     let router = cdc.add_to(router).add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, &service, node.config.shard.import);
+    let router = match node.config.shard.poses_as_tikv {
+        true => router,
+        false => service::mirror::add_service(router, &service, node.config.shard.import),
+    };
     let router = service::metering::add_service(router, &service);
     let replicas = Rc::new(crate::compare::service::Endpoint { node: node.clone(), host: host.clone() });
     let router = router.add(Rc::new(ReplicaService::new(replicas)));

@@ -44,6 +44,7 @@ mod log_backup;
 mod log_dir;
 mod log_place;
 mod log_repair;
+mod mirror;
 mod node;
 mod pd;
 mod readiness;

@@ -105,6 +105,11 @@ impl ShardContext {
         self.settings.borrow().clone()
     }
 
+    /// Returns whether the cluster is the standby of a mirror.
+    pub fn is_standby(&self) -> bool {
+        self.resources.mirror.frontier().is_some()
+    }
+
     pub(crate) fn emit(&self, event: ShardEvent) {
         (self.on_event)(self.id, event);
     }

@@ -58,7 +58,7 @@ pub use peer::proposal::{Retry, WriteResponse};
 pub use peer::report::hex;
 pub use peer::stats::Measured;
 pub use router::control::{
-    Control, CoordinatorMessage, CoreCall, MigrationMessage, MigrationReply, ShardMessage, SnapshotMessage,
+    Control, CoordinatorMessage, CoreCall, GapStep, MigrationMessage, MigrationReply, ShardMessage, SnapshotMessage,
     SnapshotReply, TxnMessage,
 };
 pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft};
@@ -68,9 +68,11 @@ pub use router::message::{
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use router::relay::{ConnectionOwners, Relay};
+pub use router::write_permits::{WritePermit, WritePermits};
 pub use shared::destroyed_ranges::{DestroyedRange, DestroyedRanges};
 pub use shared::disk_usage::{DiskGauge, DiskUsage};
 pub use shared::gap_switch::GapSwitch;
+pub use shared::mirror_gate::{Access, MirrorGate, MirrorView, ReadRefusal, WriteIntent};
 pub use shared::region_directory::{RegionDirectory, RegionRanges};
 pub use shared::removed_stores::RemovedStores;
 pub use shared::resources::{NodeResources, StorageGauge};

@@ -25,6 +25,19 @@ pub(crate) enum Depth {
 }
 
 impl Cluster {
+    /// Returns whether a cluster of API V1 has raw keys among the first keys of any region.
+    pub async fn has_raw_v1_keys(&self) -> Result<bool> {
+        let range = KeyRange::default();
+        let mut walk = self.walk("look for raw keys", range.clone());
+        let visit = async |region: &Region, part: &KeyRange| self.has_raw_keys(region, part, Depth::Sample).await;
+        while let Some(is_found) = walk.next(&visit).await? {
+            if is_found {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns whether `scope` has a visible or locked key.
     pub(crate) async fn has_keys(&self, scope: &Scope, depth: Depth) -> Result<bool> {
         if scope.mode == Mode::Txn && self.api == ApiVersion::V1ttl {

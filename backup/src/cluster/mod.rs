@@ -25,7 +25,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to a cluster, bound to one core.
-#[derive(derive_more::Deref)]
+#[derive(derive_more::Deref, derive_more::From)]
 pub struct Cluster(Client);
 
 impl Cluster {
@@ -77,9 +77,14 @@ impl Cluster {
 
     /// Calls PD's REST API once. `path` follows `/pd/api/v1/`, and a null `body` is not sent.
     pub(crate) async fn http(&self, method: &str, path: &str, body: &Value) -> Attempt<Value> {
-        let (address, path) = (self.pd.leader_address().await?, format!("/pd/api/v1/{path}"));
+        self.call_pd(method, &format!("/pd/api/v1/{path}"), body).await
+    }
+
+    /// Sends one HTTP request to PD's leader, and returns its JSON. A null `body` is not sent.
+    pub async fn call_pd(&self, method: &str, path: &str, body: &Value) -> Attempt<Value> {
+        let address = self.pd.leader_address().await?;
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let fetch = net::fetch(&address, self.config.tls.as_ref(), (method, &path), body.as_bytes(), HTTP_TIMEOUT);
+        let fetch = net::fetch(&address, self.config.tls.as_ref(), (method, path), body.as_bytes(), HTTP_TIMEOUT);
         let response = Box::pin(fetch).await.map_err(|error| Failure::Transient(error.to_string()))?;
         let cause = || format!("PD responded {}: {}", response.status, String::from_utf8_lossy(&response.body).trim());
         match response.status {
@@ -90,7 +95,7 @@ impl Cluster {
     }
 
     /// Returns the number of regions that overlap a range of stored keys.
-    pub(crate) async fn count_regions(&self, stored: &KeyRange) -> Result<u64> {
+    pub async fn count_regions(&self, stored: &KeyRange) -> Result<u64> {
         let escape =
             |key: &Bytes| percent_encoding::percent_encode(key, percent_encoding::NON_ALPHANUMERIC).to_string();
         let path = format!("stats/region?start_key={}&end_key={}&count", escape(&stored.start), escape(&stored.end));

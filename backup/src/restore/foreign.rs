@@ -24,7 +24,7 @@ impl Run<'_> {
             if !is_raw && self.options.existing_keys == ExistingKeys::Replace && self.cluster.has_locks(&range).await? {
                 return Ok(Some(true));
             }
-            let extras = Extras { range_deletes: true, imports: true };
+            let extras = Extras { range_deletes: true, imports: true, commits_only: false };
             let options = FeedOptions { range, is_raw, checkpoint: ts, sort_bytes: SORT_BYTES, extras };
             let (mut feed, deadline) =
                 (ChangeFeed::new(self.cluster, options), executor::now() + self.cluster.timeouts.retry);

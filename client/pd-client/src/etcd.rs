@@ -102,9 +102,26 @@ impl PdClient {
 
     /// Makes all `changes` if all conditions hold, and returns whether they did.
     pub(crate) async fn etcd_txn(&self, compare: Vec<Compare>, changes: Vec<Request>) -> Result<bool, PdClientError> {
+        Ok(self.etcd_txn_revision(compare, changes).await?.is_some())
+    }
+
+    /// Like [`etcd_txn`](Self::etcd_txn), but returns the revision of the changes.
+    pub(crate) async fn etcd_txn_revision(
+        &self,
+        compare: Vec<Compare>,
+        changes: Vec<Request>,
+    ) -> Result<Option<i64>, PdClientError> {
         let success = changes.into_iter().map(|change| RequestOp { request: Some(change) }).collect();
         let request = TxnRequest { compare, success, failure: Vec::new() };
-        Ok(self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?.succeeded)
+        let response = self.call_etcd(async |etcd, cx| etcd.txn(cx, &request).await).await?;
+        Ok(response.succeeded.then(|| response.header.map_or(0, |header| header.revision)))
+    }
+
+    /// Returns the number of keys with a prefix that ends in `/`.
+    pub(crate) async fn etcd_count(&self, prefix: &str) -> Result<i64, PdClientError> {
+        let (key, range_end) = prefix_range(prefix);
+        let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        Ok(self.call_etcd(async |etcd, cx| etcd.range(cx, &request).await).await?.count)
     }
 
     pub(crate) async fn call_etcd<R>(

@@ -6,7 +6,7 @@ use proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::etcd::change;
-use crate::{LogTask, PdClient, PdClientError};
+use crate::{LogTask, MirrorRecord, PdClient, PdClientError};
 
 const PREFIX: &str = "/basalt/notices/";
 
@@ -30,7 +30,7 @@ struct Posting {
 
 impl Notice {
     /// The prefixes of the keys that [`collect`](Self::collect) needs.
-    pub const PREFIXES: [&str; 2] = [PREFIX, LogTask::PREFIX];
+    pub const PREFIXES: [&str; 3] = [PREFIX, LogTask::PREFIX, MirrorRecord::PREFIX];
     /// How long a store's notices count unless it posts them again.
     pub const LIFETIME: Duration = Duration::from_secs(120);
 
@@ -44,14 +44,17 @@ impl Notice {
         Notice { is_problem: true, ..Notice::warning(kind, message) }
     }
 
-    /// Returns the current notices of the stores and of the log backup.
+    /// Returns the current notices of the stores, of the log backup and of the mirror.
     pub fn collect(pairs: &[KeyValue], now_ms: u64) -> Vec<Notice> {
         let stored = pairs.iter().filter(|pair| pair.key.starts_with(PREFIX.as_bytes()));
         let postings = stored.flat_map(|pair| serde_json::from_slice::<Posting>(&pair.value));
         let current =
             postings.filter(|posting| Duration::from_millis(now_ms.abs_diff(posting.time_ms)) < Notice::LIFETIME);
         let of_task = LogTask::decode(pairs).map(|task| task.notices(now_ms));
-        of_task.into_iter().chain(current.map(|posting| posting.notices)).flatten().collect()
+        let record = pairs.iter().find(|pair| pair.key == MirrorRecord::KEY);
+        let of_mirror =
+            record.and_then(|pair| MirrorRecord::decode(&pair.value).ok()).map(|record| record.notices(now_ms));
+        of_task.into_iter().chain(of_mirror).chain(current.map(|posting| posting.notices)).flatten().collect()
     }
 }
 

@@ -1,8 +1,9 @@
-//! Follows the changes of a key range in commit order.
+//! Follows the changes of a key range, in commit order or as they arrive.
 //!
 //! Each key is in one subscription or one *gap*. A subscription that ends leaves a gap at its resolved timestamp, from
 //! which the next ones start. The lowest timestamp of them all is that of the feed.
 
+mod locks;
 mod sorter;
 mod subscription;
 
@@ -14,14 +15,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use base::Instant;
-use base::codec::memcomparable;
 use proto::cdcpb::change_data_request::KvApi;
 use proto::cdcpb::event::Event;
 use proto::cdcpb::{self, ChangeDataClient, ChangeDataEvent, ChangeDataRequest};
 use proto::kvrpcpb::ScanLockRequest;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use crate::{Attempt, Client, Error, Extent, Extras, Failure, KeyRange, LockPolicy, Region};
+use crate::{Attempt, Client, Error, Extras, Failure, KeyRange, LockPolicy, Region};
 use sorter::Sorter;
 pub use sorter::{Change, DeletedRange};
 use subscription::Subscription;
@@ -38,11 +38,6 @@ const GATHER_TIME: Duration = Duration::from_millis(5);
 /// The limit of one registration, during which no responses are read.
 const WORK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a lock may hold a subscription up before its transaction is checked.
-const LOCK_WAIT: Duration = Duration::from_secs(2);
-
-const LOCKS_PER_CHECK: u32 = 256;
-
 const REGIONS_PER_LOOKUP: i32 = 1024;
 
 type Resolving<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
@@ -55,7 +50,8 @@ pub struct FeedOptions {
     pub is_raw: bool,
     /// The feed has the changes above this timestamp.
     pub checkpoint: u64,
-    /// Memory for sorting. A larger backlog is read in several passes.
+    /// Memory for sorting. A larger backlog is read in several passes. An [unsorted](ChangeFeed::unsorted) feed has this
+    /// much for one batch of changes, and again for the prewrites that await their commits.
     pub sort_bytes: usize,
     /// The further kinds of changes. TiKV and release 0.3.0 send none.
     pub extras: Extras,
@@ -65,6 +61,8 @@ pub struct FeedOptions {
 pub struct ChangeFeed<'a> {
     /// What happens to a running transaction that holds the feed up.
     pub lock_policy: LockPolicy,
+    /// How long a lock may hold a subscription up before its transaction is checked.
+    pub lock_wait: Duration,
     client: &'a Client,
     options: FeedOptions,
     streams: BTreeMap<u64, (Outbound<ChangeDataRequest>, Inbound<ChangeDataEvent>)>,
@@ -75,6 +73,10 @@ pub struct ChangeFeed<'a> {
     retry_at: Instant,
     request_id: u64,
     sorter: Sorter,
+    /// Replaces the sorter in an unsorted feed: the next batch, and its size.
+    batch: Option<(Vec<Change>, usize)>,
+    /// The memory that is left for prewrites.
+    prewrite_quota: usize,
     /// By region: the scans for the locks of subscriptions that have ended as congested.
     congested: BTreeMap<u64, ScanLockRequest>,
     resolving: Option<Resolving<'a>>,
@@ -82,10 +84,14 @@ pub struct ChangeFeed<'a> {
 }
 
 impl<'a> ChangeFeed<'a> {
+    /// The default of [`lock_wait`](Self::lock_wait).
+    pub const LOCK_WAIT: Duration = Duration::from_secs(2);
+
     /// Creates a feed, which connects at first use.
     pub fn new(client: &'a Client, options: FeedOptions) -> ChangeFeed<'a> {
         ChangeFeed {
             lock_policy: LockPolicy::Wait,
+            lock_wait: ChangeFeed::LOCK_WAIT,
             client,
             streams: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
@@ -93,11 +99,24 @@ impl<'a> ChangeFeed<'a> {
             retry_at: executor::now(),
             request_id: 0,
             sorter: Sorter::new(options.sort_bytes),
+            batch: None,
+            prewrite_quota: usize::MAX,
             congested: BTreeMap::new(),
             resolving: None,
             last_failure: None,
             options,
         }
+    }
+
+    /// Creates a feed that returns changes as they arrive: in any order, above [`resolved`](Self::resolved) too, and some
+    /// more than once.
+    pub fn unsorted(client: &'a Client, options: FeedOptions) -> ChangeFeed<'a> {
+        ChangeFeed { batch: Some(Default::default()), ..ChangeFeed::new(client, options) }
+    }
+
+    /// Returns whether the stores have sent all that they had when the feed subscribed.
+    pub fn has_scanned(&self) -> bool {
+        self.gaps.is_empty() && self.subscriptions.values().all(|part| part.is_initialized)
     }
 
     /// Returns the timestamp up to which all changes have been returned.
@@ -120,7 +139,14 @@ impl<'a> ChangeFeed<'a> {
     /// # Errors
     /// A store refuses the feed for good, or breaks the protocol. All other failures are retried without limit.
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
+        if self.batch.is_some() {
+            let used: usize = self.subscriptions.values().map(|part| part.prewrite_bytes).sum();
+            self.prewrite_quota = self.options.sort_bytes.saturating_sub(used);
+        }
         if executor::now() >= self.retry_at {
+            while let Some(store) = self.subscriptions.values().find(|part| part.needs_scan).map(|part| part.store) {
+                self.disconnect(store);
+            }
             Box::pin(self.fill_gaps()).await?;
             self.resolving = self.resolving.take().or_else(|| self.resolve_locks());
             self.retry_at = executor::now() + RETRY_PAUSE;
@@ -136,7 +162,7 @@ impl<'a> ChangeFeed<'a> {
             (self.streams, self.subscriptions) = Default::default();
             (self.gaps, self.sorter.ceiling) = (vec![(self.options.range.encode(), resolved)], u64::MAX);
         }
-        Ok(self.sorter.take_up_to(resolved))
+        Ok(self.batch.as_mut().map_or_else(|| self.sorter.take_up_to(resolved), |batch| std::mem::take(batch).0))
     }
 
     async fn fill_gaps(&mut self) -> Result<(), Error> {
@@ -195,8 +221,12 @@ impl<'a> ChangeFeed<'a> {
             Entry::Vacant(slot) => {
                 let mut cx = CallContext::default();
                 cx.metadata.push("features", "stream-multiplexing");
-                let Extras { range_deletes, imports } = self.options.extras;
-                let headers = [range_deletes.then_some(Extras::RANGE_DELETES), imports.then_some(Extras::IMPORTS)];
+                let Extras { range_deletes, imports, commits_only } = self.options.extras;
+                let headers = [
+                    range_deletes.then_some(Extras::RANGE_DELETES),
+                    imports.then_some(Extras::IMPORTS),
+                    commits_only.then_some(Extras::COMMITS_ONLY),
+                ];
                 headers.into_iter().flatten().for_each(|name| cx.metadata.push(name, "1"));
                 slot.insert(ChangeDataClient::new(self.client.channel(store).await?).event_feed_v2(cx).await?)
             }
@@ -216,7 +246,8 @@ impl<'a> ChangeFeed<'a> {
             ..Default::default()
         };
         requests.send(&request).await?;
-        self.subscriptions.insert(id, Subscription::new(store, part.clone(), checkpoint_ts));
+        self.subscriptions
+            .insert(id, Subscription::new(store, part.clone(), checkpoint_ts, self.options.extras.commits_only));
         Ok(part)
     }
 
@@ -236,12 +267,13 @@ impl<'a> ChangeFeed<'a> {
                 {
                     Ok(response) => self.on_response(response).map_err(refused)?,
                     Err(status) => {
-                        self.streams.remove(&store);
-                        let lost = self.subscriptions.extract_if(.., |_, part| part.store == store);
-                        self.gaps.extend(lost.map(|(_, part)| (part.range, part.resolved)));
+                        self.disconnect(store);
                         self.tolerate(Failure::from(status).at(store))?;
                     }
                 }
+            }
+            if self.batch.as_ref().is_some_and(|(_, bytes)| *bytes >= self.options.sort_bytes) {
+                break;
             }
             deadline = deadline.min(executor::now() + GATHER_TIME);
         }
@@ -256,14 +288,24 @@ impl<'a> ChangeFeed<'a> {
             match event {
                 Some(Event::Entries(rows)) => {
                     for row in &rows.entries {
-                        if let Some(change) = part.get_mut().on_row(row)? {
-                            self.sorter.insert(change);
+                        let (part, has_memory) = (part.get_mut(), self.prewrite_quota > 0);
+                        let before = part.prewrite_bytes;
+                        match (part.on_row(row, has_memory)?, &mut self.batch) {
+                            (Some(change), Some((changes, bytes))) => {
+                                *bytes += change.bytes();
+                                changes.push(change);
+                            }
+                            (Some(change), None) => self.sorter.insert(change),
+                            (None, _) => {}
                         }
+                        self.prewrite_quota =
+                            self.prewrite_quota.saturating_add(before).saturating_sub(part.prewrite_bytes);
                     }
                 }
                 Some(Event::Error(error)) => {
                     if error.congested.is_some() {
-                        self.congested.extend(scan_of(part.get(), &self.options.range).map(|scan| (region_id, scan)));
+                        let scan = locks::scan_from_oldest(part.get(), &self.options.range);
+                        self.congested.extend(scan.map(|scan| (region_id, scan)));
                     }
                     self.last_failure = Some(format!("region {region_id} {}", retryable_cause(error)?));
                     let part = part.remove();
@@ -282,26 +324,27 @@ impl<'a> ChangeFeed<'a> {
     /// Finishes the transactions of dead clients, which would hold the feed up until a reader met their locks.
     fn resolve_locks(&mut self) -> Option<Resolving<'a>> {
         let mut scans: Vec<_> = std::mem::take(&mut self.congested).into_values().collect();
-        for part in self.subscriptions.values_mut().filter(|part| executor::now().since(part.advanced_at) > LOCK_WAIT) {
-            let Some((start_ts, key)) = part.prewrites.keys().next().filter(|(ts, _)| *ts <= part.resolved) else {
+        let (hides_locks, lock_wait) = (self.options.extras.commits_only, self.lock_wait);
+        let is_stuck = |part: &&mut Subscription| executor::now().since(part.advanced_at) > lock_wait;
+        for part in self.subscriptions.values_mut().filter(|_| !self.options.is_raw).filter(is_stuck) {
+            if let Some((start_ts, key)) = part.prewrites.keys().next().filter(|(ts, _)| *ts <= part.resolved) {
+                self.last_failure = Some(format!("transaction {start_ts} has locked \"{}\"", key.escape_ascii()));
+                scans.extend(locks::scan_from_oldest(part, &self.options.range));
+            } else if part.is_initialized && (hides_locks || part.has_discarded) {
+                scans.extend(locks::scan_of_all(part));
+            } else {
                 continue;
-            };
-            part.advanced_at = executor::now();
-            self.last_failure = Some(format!("transaction {start_ts} has locked \"{}\"", key.escape_ascii()));
-            scans.extend(scan_of(part, &self.options.range));
-        }
-        if scans.is_empty() {
-            return None;
-        }
-        let (client, policy) = (self.client, self.lock_policy);
-        Some(Box::pin(async move {
-            // A lock that is left comes up again.
-            for scan in scans {
-                let key = scan.start_key.clone();
-                let Ok((found, _)) = client.call(&memcomparable(&key), &key, scan).await else { continue };
-                drop(client.resolve_locks(&found.locks, policy, Extent::Regions).await);
             }
-        }))
+            part.advanced_at = executor::now();
+        }
+        (!scans.is_empty()).then(|| Box::pin(locks::resolve(self.client, scans, self.lock_policy)) as Resolving<'a>)
+    }
+
+    /// Turns the subscriptions of a store into gaps.
+    fn disconnect(&mut self, store: u64) {
+        self.streams.remove(&store);
+        let lost = self.subscriptions.extract_if(.., |_, part| part.store == store);
+        self.gaps.extend(lost.map(|(_, part)| (part.range, part.resolved)));
     }
 
     fn tolerate(&mut self, failure: Failure) -> Result<(), Error> {
@@ -312,12 +355,6 @@ impl<'a> ChangeFeed<'a> {
         self.client.forget_addresses();
         Ok(())
     }
-}
-
-/// Returns the scan that begins at a subscription's oldest lock.
-fn scan_of(part: &Subscription, range: &KeyRange) -> Option<ScanLockRequest> {
-    let (start_key, max_version) = (part.prewrites.keys().next()?.1.clone(), part.prewrites.keys().next_back()?.0);
-    Some(ScanLockRequest { start_key, end_key: range.end.clone(), max_version, limit: LOCKS_PER_CHECK, context: None })
 }
 
 /// Returns the region in which `range` starts.

@@ -9,6 +9,10 @@ use bytes::Bytes;
 pub struct Change {
     /// The commit timestamp, or the version of a raw key.
     pub commit_ts: u64,
+    /// The transaction. A raw key has its version.
+    pub start_ts: u64,
+    /// The marks of the transaction's source.
+    pub txn_source: u64,
     /// The key, with its keyspace's prefix.
     pub key: Bytes,
     /// `None` for a delete.
@@ -28,10 +32,14 @@ pub struct DeletedRange {
     pub end: Bytes,
     /// Whether it may have removed changes before the feed, or the one that this resumes, had read them.
     pub is_incomplete: bool,
+    /// Whether it stands for any number of earlier deletes within the range. Only [`Extras::commits_only`] allows that.
+    ///
+    /// [`Extras::commits_only`]: crate::Extras::commits_only
+    pub is_unknown: bool,
 }
 
 impl Change {
-    fn bytes(&self) -> usize {
+    pub(super) fn bytes(&self) -> usize {
         2 * size_of::<Change>() + self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + self.old_value.len()
     }
 }

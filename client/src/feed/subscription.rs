@@ -18,7 +18,17 @@ pub(super) struct Subscription {
     pub(super) resolved: u64,
     pub(super) advanced_at: Instant,
     checkpoint: u64,
-    is_initialized: bool,
+    pub(super) is_initialized: bool,
+    /// Whether the store sends only commits. Those of imports may be late.
+    has_commits_only: bool,
+    /// The memory of `prewrites`.
+    pub(super) prewrite_bytes: usize,
+    /// Whether a prewrite was discarded for lack of memory.
+    pub(super) has_discarded: bool,
+    /// The highest commit of such a prewrite. The resolved timestamp stands still until a new scan has found it.
+    missed_commit: u64,
+    /// Whether the store has resolved past that commit.
+    pub(super) needs_scan: bool,
     /// By `start_ts` and key.
     pub(super) prewrites: BTreeMap<(u64, Bytes), Change>,
     /// The commit timestamps, or `None` for rollbacks, that have overtaken their prewrites. TiKV sends live rows while
@@ -27,7 +37,7 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    pub(super) fn new(store: u64, range: KeyRange, checkpoint: u64) -> Subscription {
+    pub(super) fn new(store: u64, range: KeyRange, checkpoint: u64, has_commits_only: bool) -> Subscription {
         let (advanced_at, prewrites) = (executor::now(), BTreeMap::new());
         Subscription {
             store,
@@ -36,25 +46,37 @@ impl Subscription {
             advanced_at,
             checkpoint,
             is_initialized: false,
+            has_commits_only,
+            prewrite_bytes: 0,
+            has_discarded: false,
+            missed_commit: 0,
+            needs_scan: false,
             prewrites,
             early_outcomes: BTreeMap::new(),
         }
     }
 
     pub(super) fn on_resolved(&mut self, ts: u64) {
-        if self.is_initialized && ts > self.resolved {
+        if self.missed_commit > self.resolved {
+            self.needs_scan |= ts >= self.missed_commit;
+        } else if self.is_initialized && ts > self.resolved {
             (self.resolved, self.advanced_at) = (ts, executor::now());
         }
     }
 
-    /// Returns the change that `row` completes, or describes the rule that it breaks.
-    pub(super) fn on_row(&mut self, row: &Row) -> Result<Option<Change>, String> {
+    /// Returns the change that `row` completes, or describes the rule that it breaks. Without `has_memory`, a prewrite is
+    /// discarded.
+    pub(super) fn on_row(&mut self, row: &Row, has_memory: bool) -> Result<Option<Change>, String> {
         let violation = |what| format!("the commit of \"{}\" at {} {what}", row.key.escape_ascii(), row.commit_ts);
         if let Some(delete) = RangeDelete::of_row(row) {
             return self.on_range_delete(&delete);
         }
         let change = match row.r#type() {
             LogType::Committed => copy(row),
+            LogType::Commit if self.has_discarded && !self.prewrites.contains_key(&(row.start_ts, row.key.clone())) => {
+                self.missed_commit = self.missed_commit.max(row.commit_ts);
+                return Ok(None);
+            }
             kind @ (LogType::Commit | LogType::Rollback)
                 if !self.is_initialized && !self.prewrites.contains_key(&(row.start_ts, row.key.clone())) =>
             {
@@ -63,7 +85,7 @@ impl Subscription {
                 return Ok(None);
             }
             LogType::Commit => {
-                let prewrite = self.prewrites.remove(&(row.start_ts, row.key.clone()));
+                let prewrite = self.take_prewrite(row);
                 Change { commit_ts: row.commit_ts, ..prewrite.ok_or_else(|| violation("has no prewrite"))? }
             }
             LogType::Prewrite => {
@@ -73,13 +95,19 @@ impl Subscription {
                     Some(Some(commit_ts)) => Change { commit_ts, ..change },
                     Some(None) => return Ok(None),
                     None => {
-                        self.prewrites.insert(id, change);
+                        // Pipelined DML repeats a prewrite with another value.
+                        self.take_prewrite(row);
+                        self.has_discarded |= !has_memory;
+                        if has_memory {
+                            self.prewrite_bytes += change.bytes();
+                            self.prewrites.insert(id, change);
+                        }
                         return Ok(None);
                     }
                 }
             }
             LogType::Rollback => {
-                self.prewrites.remove(&(row.start_ts, row.key.clone()));
+                self.take_prewrite(row);
                 return Ok(None);
             }
             LogType::Initialized => {
@@ -94,20 +122,26 @@ impl Subscription {
         let is_inside = base::keys::contains(&self.range.start, &self.range.end, &base::codec::memcomparable(&row.key));
         match change.commit_ts {
             ts if ts <= self.checkpoint || !is_inside => Ok(None),
+            ts if ts <= self.resolved && self.has_commits_only => Ok(None),
             ts if ts <= self.resolved => Err(violation("follows its resolved timestamp")),
             _ => Ok(Some(change)),
         }
     }
 
+    fn take_prewrite(&mut self, row: &Row) -> Option<Change> {
+        self.prewrites.remove(&(row.start_ts, row.key.clone())).inspect(|change| self.prewrite_bytes -= change.bytes())
+    }
+
     fn on_range_delete(&self, delete: &RangeDelete) -> Result<Option<Change>, String> {
         let keys = KeyRange::new(&delete.start, &delete.end).intersect(&self.range).and_then(|part| part.user_keys());
         let (Some(keys), ts) = (keys.filter(|_| delete.ts > self.checkpoint), delete.ts) else { return Ok(None) };
-        if delete.is_unknown {
+        if delete.is_unknown && !self.has_commits_only {
             return Err(format!("the store no longer knows the range deletes in {keys} up to {ts}; start from there"));
         } else if ts <= self.resolved {
             return Err(format!("the delete of {keys} at {ts} follows its resolved timestamp"));
         }
-        let range = Some(Box::new(DeletedRange { end: keys.end, is_incomplete: delete.intact_until.is_some() }));
+        let (is_incomplete, is_unknown) = (delete.intact_until.is_some(), delete.is_unknown);
+        let range = Some(Box::new(DeletedRange { end: keys.end, is_incomplete, is_unknown }));
         Ok(Some(Change { commit_ts: ts, key: keys.start, range, ..Change::default() }))
     }
 }
@@ -116,5 +150,6 @@ impl Subscription {
 fn copy(row: &Row) -> Change {
     let [key, value, old_value] = [&row.key, &row.value, &row.old_value].map(|bytes| Bytes::copy_from_slice(bytes));
     let value = (row.op_type() == OpType::Put).then_some(value);
-    Change { commit_ts: row.commit_ts, key, value, old_value, expires: row.expire_ts_unix_secs, range: None }
+    let Row { commit_ts, start_ts, txn_source, expire_ts_unix_secs: expires, .. } = *row;
+    Change { commit_ts, start_ts, txn_source, key, value, old_value, expires, range: None }
 }

@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn a_range_delete_names_the_commits_that_its_locks_may_have_had() {
         for (mut changes, intact_until) in [(Vec::new(), None), (vec![lock(0)], Some(START.0))] {
-            let extras = crate::Extras { range_deletes: true, imports: false };
+            let extras = crate::Extras { range_deletes: true, ..Default::default() };
             let mut capture = Capture::new(Selection { end: "m".into(), is_log: true, extras, ..Selection::default() });
             changes.push(Modify::DeleteRange { cf: Cf::Lock, start: Bytes::new(), end: Bytes::new() });
             capture.push(changes);

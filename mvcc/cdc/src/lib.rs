@@ -2,16 +2,22 @@
 //!
 //! An [`IncrementalScan`] reads what a snapshot has above a checkpoint, and a [`Capture`] follows the writes after that
 //! snapshot. Both work in bounded steps, on views that may wait for the disk. See docs/internals/cdc.md.
+//!
+//! A mirror also reads the rows at one timestamp with a [`VisibleScan`], and takes writes back with a [`Rewind`].
 
 mod capture;
 mod locks;
 mod lookups;
 mod range_delete;
+mod rewind;
 mod rows;
 mod scan;
+mod visible;
 
 pub use capture::{Capture, last_puts};
 pub use mvcc::backup::first_key_from;
 pub use range_delete::RangeDelete;
+pub use rewind::Rewind;
 pub use rows::{Extras, Rows, Selection};
 pub use scan::IncrementalScan;
+pub use visible::{Page, Replacement, VisibleScan};

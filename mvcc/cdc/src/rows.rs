@@ -25,7 +25,7 @@ pub struct Selection {
     pub is_raw: bool,
     /// Leaves out the transactions that TiCDC has replicated into this cluster.
     pub filters_loop: bool,
-    /// For a log backup: one COMMITTED row for each commit, and no old values.
+    /// For a log backup or a mirror: one COMMITTED row for each commit, and no old values.
     pub is_log: bool,
     /// What TiKV would not send.
     pub extras: Extras,
@@ -39,6 +39,8 @@ pub struct Extras {
     /// The commits that are marked as imported. A stream that asks only whether anything has changed sets it, and also gets
     /// a delete of its whole range if `UnsafeDestroyRange` has removed a part since the checkpoint.
     pub imports: bool,
+    /// For a mirror: only commits, as [`Selection::is_log`] has them. Implies `imports`.
+    pub commits_only: bool,
 }
 
 impl Extras {
@@ -46,6 +48,8 @@ impl Extras {
     pub const RANGE_DELETES: &str = "basalt-range-deletes";
     /// The header for [`imports`](Self::imports).
     pub const IMPORTS: &str = "basalt-imports";
+    /// The header for [`commits_only`](Self::commits_only).
+    pub const COMMITS_ONLY: &str = "basalt-commits-only";
 }
 
 impl Selection {
@@ -54,7 +58,9 @@ impl Selection {
     }
 
     pub(crate) fn has_source(&self, txn_source: u64) -> bool {
-        self.extras.imports || txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
+        self.extras.imports
+            || self.extras.commits_only
+            || txn_source <= if self.filters_loop { 0 } else { REPLICATED_SOURCES }
     }
 }
 

@@ -69,7 +69,7 @@ impl<V: ReadView> IncrementalScan<V> {
                 None if cf == Cf::Lock => (self.cf, self.cursor) = (Some(Cf::Write), None),
                 None => {
                     (self.cf, self.cursor, self.candidates, self.lookups) = Default::default();
-                    if !capture.selection.is_log {
+                    if !capture.selection.is_log || capture.selection.extras.commits_only {
                         out.push(Row { r#type: LogType::Initialized.into(), ..Row::default() });
                     }
                 }

@@ -26,6 +26,11 @@ const SLOW_SAVE_MS: u64 = 500;
 /// The maximum widening of the window. The next leader starts that much further ahead of the clock.
 const MARGIN_MS_MAX: u64 = 20_000;
 
+/// How far a standby's timestamps trail its frontier. Each millisecond is a reserve of 262,144 for a stalled mirror.
+const STANDBY_RESERVE_MS: u64 = 50;
+/// How much further they may trail while a new bound is saved.
+const STANDBY_DELAY_MS: u64 = 150;
+
 /// A batch of timestamps: `logical - count + 1 ..= logical` at one physical value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp {
@@ -109,6 +114,21 @@ impl Oracle {
         }
     }
 
+    /// Replaces [`Oracle::tick`] on a standby: advances physical to just below `frontier_ms`, and at least to `min_ms`.
+    ///
+    /// The bound stays close, so that the next leader resumes below the frontier too. Physical passes the frontier only
+    /// if it was ahead already, or the reserve is used up. The nodes then refuse the reads.
+    pub fn tick_below(&mut self, frontier_ms: u64, min_ms: u64) {
+        let least = (self.physical + u64::from(self.exhausted)).max(min_ms);
+        let target = least.max(frontier_ms.saturating_sub(STANDBY_RESERVE_MS));
+        self.wanted = self.wanted.max(target + 1);
+        let next = target.min(self.durable_bound.saturating_sub(1));
+        self.is_past_bound = next < least || next + STANDBY_DELAY_MS < target;
+        if next > self.physical && !self.is_past_bound {
+            (self.physical, self.logical, self.exhausted) = (next, 0, false);
+        }
+    }
+
     /// Makes `physical` the minimum of all allocations from the next tick on, even if the clock is far behind it.
     pub fn raise(&mut self, physical: u64) {
         self.floor = self.floor.max(physical);
@@ -146,7 +166,7 @@ impl Oracle {
             self.logical = logical;
             return Ok(Timestamp { physical: self.physical, logical });
         }
-        self.exhausted = true;
+        self.exhausted |= logical >= LOGICAL_END;
         let needs_bound = self.is_past_bound || self.physical + 1 >= self.durable_bound;
         Err(if needs_bound { AllocError::BoundReached } else { AllocError::LogicalExhausted })
     }

@@ -21,6 +21,8 @@ struct Create {
     name: String,
     #[serde(default)]
     config: BTreeMap<String, String>,
+    /// Basalt's own field.
+    id: Option<u32>,
 }
 
 #[derive(Deserialize)]
@@ -38,11 +40,11 @@ pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, pat
     let now = executor::unix_time();
     match (request.method.as_str(), path) {
         ("POST", []) => {
-            let Create { name, config } = json_body(request)?;
+            let Create { name, config, id } = json_body(request)?;
             if !leader_state.peek().is_bootstrapped() {
                 return Err(Failure::new(500, "cluster is not bootstrapped"));
             }
-            let created = leader_state.write(|state| state.create_keyspace(&name, config, now)).await?;
+            let created = leader_state.write(|state| state.create_keyspace_as(id, &name, config, now)).await?;
             let created = created.map_err(failure)?;
             split_keyspaces(leader_state, &[created.id]).await;
             ok(to_json(&created))

@@ -3,6 +3,7 @@
 use super::cluster_clock::ClusterClock;
 use super::header::HeaderError;
 use super::history::History;
+use super::mirror::MirrorCache;
 use super::proposal_queue::ProposalQueue;
 use super::regions::Regions;
 use super::resource_usage::UsageTable;
@@ -65,6 +66,7 @@ pub(crate) struct LeaderState {
     pub(crate) unsafe_recovery: UnsafeRecovery,
     pub(crate) proposals: ProposalQueue,
     pub(super) tso: TsoAllocator,
+    mirror: MirrorCache,
     pub(super) streams: Streams,
     pub(super) scheduling: Scheduling,
     /// Wakes the task that expires etcd leases, which sleeps while there are none.
@@ -101,6 +103,7 @@ impl LeaderState {
             metrics: context.metrics,
             state,
             tso,
+            mirror: MirrorCache::default(),
             streams: Streams::default(),
             lease_granted: Signal::default(),
             scheduling,
@@ -242,6 +245,11 @@ impl LeaderState {
             return Err(Status::resource_exhausted("etcdserver: mvcc: database space exceeded"));
         }
         Ok(())
+    }
+
+    /// Returns the mirror record, if the cluster was ever mirrored. It may be uncommitted.
+    pub(crate) fn mirror(&self) -> Option<Rc<pd_client::MirrorRecord>> {
+        self.mirror.get(&self.peek())
     }
 
     /// Returns the settings without temporary overrides.

@@ -12,6 +12,7 @@ mod handle;
 mod header;
 pub(crate) mod history;
 pub(crate) mod initial_keyspaces;
+mod mirror;
 mod proposal_queue;
 pub(crate) mod recovery;
 pub(crate) mod regions;

@@ -38,6 +38,8 @@ pub(crate) enum RaiseError {
     Past,
     #[error("[PD:tso:ErrResetUserTimestamp]reset user timestamp failed, the specified ts is too larger than now")]
     Far,
+    #[error("[PD:tso:ErrResetUserTimestamp]reset user timestamp failed, a standby's timestamps follow its mirror")]
+    Standby,
 }
 
 /// The oracle with its tick and save state.
@@ -47,6 +49,8 @@ pub(crate) struct TsoAllocator {
     is_saving: Cell<bool>,
     save_finished: Signal,
     is_withheld: Cell<bool>,
+    /// The revision of the mirror record at the last tick.
+    mirror_revision: Cell<i64>,
 }
 
 impl TsoAllocator {
@@ -57,6 +61,7 @@ impl TsoAllocator {
             is_saving: Cell::new(false),
             save_finished: Signal::default(),
             is_withheld: Cell::new(false),
+            mirror_revision: Cell::new(0),
         }
     }
 
@@ -124,14 +129,16 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
 
 fn tick_if_due(leader_state: &Rc<LeaderState>, interval: Duration) {
     let now = executor::now();
-    if leader_state.tso.last_tick.get().is_none_or(|last_tick| now.since(last_tick) >= interval) {
+    let has_new_record =
+        leader_state.mirror().is_some_and(|record| record.revision != leader_state.tso.mirror_revision.get());
+    if has_new_record || leader_state.tso.last_tick.get().is_none_or(|last_tick| now.since(last_tick) >= interval) {
         tick(leader_state);
     }
 }
 
 fn tick(leader_state: &Rc<LeaderState>) {
     leader_state.tso.last_tick.set(Some(executor::now()));
-    leader_state.tso.oracle.borrow_mut().tick(leader_state.clock.now().millis());
+    advance(leader_state);
     let wanted = leader_state.tso.oracle.borrow().wanted_bound();
     if let Some(bound) = wanted
         && !leader_state.tso.is_saving.replace(true)
@@ -139,6 +146,21 @@ fn tick(leader_state: &Rc<LeaderState>) {
         let leader_state = Rc::clone(leader_state);
         drop(executor::spawn_local(Class::Foreground, async move { save_bound(leader_state, bound).await }));
     }
+}
+
+/// A standby's timestamps follow its frontier. Those of a promoted cluster start above its predecessor's.
+fn advance(leader_state: &LeaderState) {
+    let (oracle, record) = (&mut *leader_state.tso.oracle.borrow_mut(), leader_state.mirror());
+    if let Some(record) = record {
+        leader_state.tso.mirror_revision.set(record.revision);
+        let after = |ts: u64| (ts >> LOGICAL_BITS).min(PHYSICAL_END) + 1;
+        if record.is_standby() {
+            return oracle.tick_below(after(record.position()), after(record.readable_from));
+        }
+        oracle.raise(after(record.opened_at));
+        leader_state.clock.raise(after(record.opened_at));
+    }
+    oracle.tick(leader_state.clock.now().millis());
 }
 
 /// Persists a bound, together with the minimum resolved timestamp, and reports it to the oracle.
@@ -200,6 +222,9 @@ pub(crate) async fn raise_timestamps(
     let (newest, physical) = (fresh_timestamp(leader_state).await?, to >> LOGICAL_BITS);
     if to < newest {
         return Ok(if force { Ok(()) } else { Err(RaiseError::Past) });
+    }
+    if leader_state.mirror().is_some_and(|record| record.is_standby()) {
+        return Ok(Err(RaiseError::Standby));
     }
     if physical >= PHYSICAL_END || !force && physical - (newest >> LOGICAL_BITS) > RAISE_MS_MAX {
         return Ok(Err(RaiseError::Far));

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base::metrics::{Family, Samples, Table};
 use executor::CoreMetrics;
 use net::{NetMetrics, ReloadCounts};
+use pd_client::MirrorRecord;
 use proto::metapb::{Store, StoreState};
 
 use super::Member;
@@ -50,6 +51,15 @@ base::metrics! {
         Counter schedule_operators_count["type", "event"] "Operator events in this term." = Samples::labelled(
             leader_state.scheduler().controller().counts().iter().map(|((name, event), count)| ([name, event], *count))
         );
+    }
+}
+
+base::metrics! {
+    const MIRROR("pd_mirror_", []) = |record: MirrorRecord| {
+        Gauge info["role"] "Always 1. The label is the cluster's role in its mirror."
+            = Samples::labelled([([record.role], 1)]);
+        Gauge lag_milliseconds "The age of the standby's data. A primary learns of it once a second."
+            = record.lag(executor::unix_time().millis()).map_or(0, |lag| lag.as_millis() as u64);
     }
 }
 
@@ -142,6 +152,7 @@ fn read_store(leader_state: &LeaderState, store: &Store) -> Vec<Family> {
 fn read_leader(leader_state: &LeaderState) -> Vec<Family> {
     let mut families = LEADER.read(leader_state, &[]);
     families.extend(upstream::LEADER.read(leader_state, &[]));
+    families.extend(leader_state.mirror().iter().flat_map(|record| MIRROR.read(record, &[])));
     families.extend(leader_state.regions.health().iter().flat_map(|health| REGIONS.read(health, &[])));
     let stores = leader_state.peek().stores().into_iter().filter(|store| store.state() != StoreState::Tombstone);
     families.extend(stores.flat_map(|store| read_store(leader_state, &store)));
@@ -167,7 +178,7 @@ pub fn metric_families() -> [Vec<Family>; 2] {
     let standard = [upstream::MEMBER.describe(), upstream::QUOTA.describe(), diagnostics::process::metric_families()];
     [
         [member.concat(), process.concat(), standard.concat()].concat(),
-        [leader.concat(), upstream::LEADER.describe()].concat(),
+        [leader.concat(), upstream::LEADER.describe(), MIRROR.describe()].concat(),
     ]
 }
 

@@ -58,7 +58,7 @@ impl Rights {
             }
         }
         if roles.has_any(Roles::MONITOR) {
-            etcd_read.push(of_key("/basalt/upgrade"));
+            etcd_read.extend(["/basalt/upgrade", "/basalt/mirror/record"].map(of_key));
             etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
         }
         if [Roles::GC, Roles::CDC, Roles::BACKUP].into_iter().any(|role| roles.has_any(role)) {

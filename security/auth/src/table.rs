@@ -62,6 +62,7 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
             | "SuspendImportRPC",
         ) => TIDB,
         ("basalt.Restore", "CheckRaw" | "WriteRows") => ADMIN,
+        ("basalt.Mirror", "Reload" | "Read" | "Write" | "Replace" | "Stage" | "Ingest" | "Rewind") => ADMIN,
         ("basalt.Replica", "Open" | "Barrier" | "Hash" | "Close" | "Reload") => ADMIN,
         ("basalt.Replica", "Rebuild") => ADMIN_CHANGE,
         ("basalt.ImportPeer", "Confirm" | "Discard" | "GiveUp") => NODE,

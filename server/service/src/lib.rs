@@ -10,7 +10,7 @@
 //!
 //! `raft` receives Raft messages and snapshots from other stores. [`deadlock`] serves the deadlock detector,
 //! [`backup`] backups, [`import`] bulk imports, and [`cdc`] change feeds, on which [`log_backup`] builds.
-//! [`metering`] reports who uses the node.
+//! [`metering`] reports who uses the node, and [`mirror`] serves `basalt mirror`.
 
 pub mod backup;
 mod backup_file;
@@ -21,6 +21,7 @@ mod dispatch;
 pub mod import;
 pub mod log_backup;
 pub mod metering;
+pub mod mirror;
 mod raft;
 mod raw;
 mod request;

@@ -11,6 +11,7 @@ mod flow;
 pub(crate) mod log_task;
 pub(crate) mod merge;
 pub(crate) mod metrics;
+pub(crate) mod mirror_role;
 pub(crate) mod pause;
 pub(crate) mod pd_stream;
 mod readiness;
@@ -35,6 +36,7 @@ use flow::FlowStats;
 use log_task::LogTaskState;
 use merge::Merges;
 use metrics::{CompareMetrics, DiskReport};
+use mirror_role::MirrorRoleState;
 use pd_stream::PdStreamMetrics;
 pub(crate) use readiness::Readiness;
 use recovery::Recovery;
@@ -55,6 +57,7 @@ pub(crate) struct Coordinator {
     pub(crate) detector: Detector,
     pub(crate) recovery: Recovery,
     pub(crate) log_task: LogTaskState,
+    pub(crate) mirror: MirrorRoleState,
     /// What holds GC back, if this node leads the first region.
     pub(crate) gc_notices: RefCell<Vec<pd_client::Notice>>,
     pub(crate) readiness: Cell<Readiness>,
@@ -83,6 +86,7 @@ impl Coordinator {
             balancer: Balancer::default(),
             detector: Detector::new(config.pessimistic.wait_max),
             recovery: Recovery::default(),
+            mirror: MirrorRoleState::default(),
             log_task: LogTaskState::default(),
             gc_notices: RefCell::default(),
             readiness: Cell::new(Readiness::Ready),

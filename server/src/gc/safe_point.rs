@@ -105,6 +105,15 @@ impl Watcher<'_> {
         if self.sent.as_ref() == Some(&next) || next.0.cluster < self.floor {
             return;
         }
+        let resources = &self.host.node.resources;
+        let lowest_sent = self
+            .sent
+            .as_ref()
+            .and_then(|(points, cleared)| points.iter().chain(cleared.iter()).map(|(_, ts)| ts).min());
+        if resources.mirror.view().is_some_and(|view| view.is_standby() || lowest_sent.unwrap_or(0) < view.opened_at) {
+            // A mirror may write a Put after the Delete that hides it, so a replica must catch up before it collects.
+            resources.gc_stops.fetch_add(1, std::sync::atomic::Ordering::SeqCst);
+        }
         tracing::info!(safe_point = safe_points.cluster, cleared = cleared.cluster, "updated the GC safe point");
         let convert = |points: &GcPoints| SafePoints { cluster: points.cluster, keyspaces: points.keyspaces.clone() };
         for core in (0..self.host.node.mailboxes.len()).map(|core| CoreId(core as u16)) {

@@ -39,7 +39,9 @@ pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     loop {
         let percent = executor::with_rng(|rng| rng.range(80, 121));
         executor::sleep((node.config.shard.gc.life_time / 6).min(PERIOD_MAX) * percent as u32 / 100).await;
-        if !leads_first_region(&coordinator).await {
+        // A standby gets its primary's safe points.
+        let is_owned = coordinator.mirror.record().is_some_and(|record| record.is_standby() || record.has_tidb);
+        if is_owned || !leads_first_region(&coordinator).await {
             continue;
         }
         if let Err(error) = Box::pin(round(&node, &host, &pd)).await {

@@ -4,10 +4,11 @@ use pd_client::PdClient;
 use proto::metapb::StoreState;
 use proto::{Level, Release};
 
+use crate::NodeConfig;
 use crate::error::{NodeError, pd_error};
 
 /// Checks PD's stores before this one, with the ID `own`, registers.
-pub(super) async fn check(pd: &PdClient, own: Option<u64>) -> Result<(), NodeError> {
+pub(super) async fn check(config: &NodeConfig, pd: &PdClient, own: Option<u64>) -> Result<(), NodeError> {
     if !pd.is_bootstrapped().await.map_err(pd_error)? {
         return Ok(());
     }
@@ -16,7 +17,7 @@ pub(super) async fn check(pd: &PdClient, own: Option<u64>) -> Result<(), NodeErr
     let is_member = stores.iter().any(|store| Some(store.id) == own);
     for store in stores.iter().filter(|store| store.state() != StoreState::Tombstone) {
         let release = Release::of(store);
-        if release.is_tikv() && !is_member {
+        if release.is_tikv() && !is_member && !config.shard.poses_as_tikv {
             return Err(NodeError::TikvCluster { store: store.id });
         }
         if release.level > Level::NEWEST {

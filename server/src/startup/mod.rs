@@ -116,11 +116,15 @@ async fn serve(
         // Without a path PD admits the store at any time, as an upstream PD would.
         (store.git_hash, store.deploy_path) = Default::default();
     }
+    if node.config.shard.poses_as_tikv {
+        (store.git_hash, store.deploy_path) = ("0".repeat(40), String::new());
+    }
     let is_new_cluster = Cell::new(false);
     let registered = retry_while_pd_is_down(async || {
         bootstrap::bootstrap(&coordinator, &store, &node.config, &is_new_cluster).await?;
-        compatibility::check(&coordinator.pd()?, Some(store.id)).await?;
+        compatibility::check(&node.config, &coordinator.pd()?, Some(store.id)).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
+        crate::mirror::load(node, &coordinator).await?;
         // The node must know the removed stores before it accepts their connections.
         addresses::fetch_all(&coordinator).await
     });
@@ -151,6 +155,7 @@ async fn serve(
         spawn_background(resolved_ts::advance(node.clone(), coordinator.clone())),
         spawn_background(gc::worker::run(node.clone(), coordinator.clone())),
         spawn_background(crate::log_backup::run(node.clone(), coordinator.clone())),
+        executor::spawn_local(Class::Foreground, crate::mirror::follow(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::conditions::post(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::notices::post(node.clone(), coordinator.clone())),
         spawn_background(crate::encryption::run(node.clone(), host.clone())),
@@ -198,7 +203,7 @@ async fn start(
     };
     if NodeIdent::load(&node.config.data_dir).await?.is_none() {
         // A refusal at this point leaves the directory free for another cluster.
-        retry_while_pd_is_down(async || compatibility::check(&pd, None).await).await?;
+        retry_while_pd_is_down(async || compatibility::check(&node.config, &pd, None).await).await?;
     }
     let (config, mut full_disks) = (&node.config, Vec::new());
     if reserve_files::release_for_start(config, &config.data_dir).await {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use base::keys;
 use bytes::Bytes;
 use mvcc::runs::RunView;
+use mvcc::txn::{TimeStamp, key};
 use mvcc::{Cf, Cursor, ReadError, ReadView};
 
 use super::{EngineIter, EngineSnapshot, Tier};
@@ -27,13 +28,14 @@ pub struct RegionView {
     end: Bytes,
     fill_cache: bool,
     runs: Option<Arc<RunView>>,
+    raw_ts: Option<TimeStamp>,
 }
 
 impl RegionView {
     /// Creates a view of the region `[start, end)`; an empty `end` is unbounded. Cursors stop at these bounds, but the
     /// caller of `get` must check the key.
     pub fn new(snapshot: EngineSnapshot, tier: Tier, start: Bytes, end: Bytes) -> RegionView {
-        RegionView { snapshot, tier, start, end, fill_cache: true, runs: None }
+        RegionView { snapshot, tier, start, end, fill_cache: true, runs: None, raw_ts: None }
     }
 
     /// Changes the read tier.
@@ -49,6 +51,11 @@ impl RegionView {
     /// Lets scans read `runs`, which must agree with the snapshot.
     pub fn with_runs(self, runs: Option<Arc<RunView>>) -> RegionView {
         RegionView { runs, ..self }
+    }
+
+    /// Makes cursors skip the versions above `raw_ts`, for a raw read of the past under API V2.
+    pub fn with_raw_ts(self, raw_ts: Option<TimeStamp>) -> RegionView {
+        RegionView { raw_ts, ..self }
     }
 
     /// Returns the read tier.
@@ -123,7 +130,7 @@ impl ReadView for RegionView {
             Cf::Lock if self.snapshot.locks().is_range_unlocked(&lower, &upper) => EngineIter::Empty,
             _ => self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache),
         };
-        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned })
+        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned, raw_ts: self.raw_ts })
     }
 
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
@@ -133,7 +140,7 @@ impl ReadView for RegionView {
             return self.cursor(Cf::Write, encoded, &mvcc::txn::key::after(encoded));
         }
         let iter = with_data_key(encoded, |key| Ok(self.snapshot.versions(key, self.tier, self.fill_cache)))?;
-        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned })
+        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned, raw_ts: None })
     }
 
     fn runs(&self) -> Option<&RunView> {
@@ -146,6 +153,7 @@ pub struct RegionCursor {
     iter: EngineIter,
     tier: Tier,
     state: CursorState,
+    raw_ts: Option<TimeStamp>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -172,8 +180,38 @@ impl RegionCursor {
         found.map(|_| ())
     }
 
+    fn seek_any(&mut self, key: &[u8]) -> Result<(), ReadError> {
+        let iter = &mut self.iter;
+        let found = with_data_key(key, |key| Ok(iter.seek(key)?.is_some()));
+        self.finish_seek(found)
+    }
+
+    /// Moves to the next entry at or below `ts`, and leaves it for the next step.
+    #[cold]
+    fn skip_newer(&mut self, forward: bool, ts: TimeStamp) -> Result<(), ReadError> {
+        let if_newer = |stored_key: &[u8], _: &[u8]| {
+            key::split(stored_key).ok().filter(|(_, version)| *version > ts).map(|(encoded, _)| encoded.to_vec())
+        };
+        loop {
+            match self.step_any(forward, if_newer)? {
+                Some(Some(encoded)) if forward => self.seek_any(&key::versioned(&encoded, ts))?,
+                Some(Some(encoded)) => self.seek_for_prev(&encoded)?,
+                Some(None) => return self.finish_seek(Ok(true)),
+                None => return Ok(()),
+            }
+        }
+    }
+
     #[inline]
     fn step<T>(&mut self, forward: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
+        if let Some(ts) = self.raw_ts {
+            self.skip_newer(forward, ts)?;
+        }
+        self.step_any(forward, take)
+    }
+
+    #[inline]
+    fn step_any<T>(&mut self, forward: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
         let found = match (self.state, forward) {
             (CursorState::Pending, _) => Ok(self.iter.entry()),
             (CursorState::End, _) => Ok(None),
@@ -208,9 +246,8 @@ impl RegionCursor {
 
 impl Cursor for RegionCursor {
     fn seek(&mut self, key: &[u8]) -> Result<(), ReadError> {
-        let iter = &mut self.iter;
-        let found = with_data_key(key, |key| Ok(iter.seek(key)?.is_some()));
-        self.finish_seek(found)
+        self.seek_any(key)?;
+        self.raw_ts.map_or(Ok(()), |ts| self.skip_newer(true, ts))
     }
 
     fn seek_for_prev(&mut self, key: &[u8]) -> Result<(), ReadError> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use base::CoreId;
 use bytes::Bytes;
 
+use crate::import::unmirrored;
 use crate::router::control::CoordinatorMessage;
 use crate::router::core::CoreHost;
 use crate::router::message::reply;
@@ -69,15 +70,15 @@ pub async fn checkpoint_log(host: &CoreHost, (start, end): (Bytes, Bytes)) -> bo
 /// which it may have an effect.
 ///
 /// # Errors
-/// Also [`RegionError::ServerIsBusy`] if a log backup needs a record and PD is unavailable.
+/// Also [`RegionError::ServerIsBusy`] if a log backup or a mirror needs a record and PD is unavailable.
 pub async fn unlogged<T, E: From<RegionError>>(
     host: &CoreHost,
     range: (Bytes, Bytes),
     work: impl Future<Output = Result<T, E>>,
     is_in_doubt: impl Fn(&E) -> bool,
 ) -> Result<T, E> {
-    let gap = OpenGap::new(host, range).await?;
-    let result = work.await;
+    let gap = OpenGap::new(host, range.clone()).await?;
+    let result = Box::pin(unmirrored(host, range, work, &is_in_doubt)).await;
     if !result.as_ref().is_err_and(is_in_doubt) {
         gap.close(result.is_ok()).await;
     }

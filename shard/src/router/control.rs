@@ -56,6 +56,17 @@ pub type CoreCall = Box<dyn FnOnce(&Rc<CoreHost>) + Send>;
 from_nested!(Control: Coordinator(CoordinatorMessage), Shard(ShardMessage), Migration(MigrationMessage));
 from_nested!(Control: Snapshot(SnapshotMessage), Txn(TxnMessage));
 
+/// What has happened to the operation of a mirror's gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GapStep {
+    /// It is about to start.
+    Open,
+    /// It has succeeded.
+    Close,
+    /// It has had no effect.
+    Cancel,
+}
+
 /// A message to the coordinator on core 0, which owns the region map, the PD client and the deadlock detector.
 #[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum CoordinatorMessage {
@@ -80,6 +91,12 @@ pub enum CoordinatorMessage {
     /// The operation of a gap has finished. `logged_at` is `None` if it had no effect, and 0 if the log lacks it.
     /// Replies even if that is not recorded.
     CloseGap { id: u64, logged_at: Option<u64>, reply: Reply<()> },
+    /// Records a step of the mirror's gap `id` in an encoded range. Replies whether PD has it.
+    MirrorGap { id: u64, start: Bytes, end: Bytes, step: GapStep, reply: Reply<bool> },
+    /// Has the node read the mirror record from PD soon.
+    RefreshMirror,
+    /// Reads the mirror record from PD, and publishes it. Replies whether that has succeeded.
+    ReloadMirror { reply: Reply<bool> },
     /// See [`checkpoint_log`](crate::import::checkpoint_log).
     CheckpointLog { start: Bytes, end: Bytes, reply: Reply<bool> },
     /// A transaction starts waiting for a lock; `id` is unique on this node. `on_deadlock` receives the cycle, this

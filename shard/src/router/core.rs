@@ -17,7 +17,9 @@ use crate::raft::observe_stalled;
 use crate::router::control::Control;
 use crate::router::message::{CoreMessage, RemoteRequest, RemoteResponse, Reply, RequestTimes, Route, reply};
 use crate::router::outbox::Outbox;
+use crate::router::write_permits::{WritePermit, WritePermits};
 use crate::shared::NodeResources;
+use crate::shared::mirror_gate::WriteIntent;
 use crate::staging::Parts;
 use crate::state::{Latches, PeerInput, Shard};
 use crate::types::{ApiMode, InjectedBug, RegionError, add, is_append};
@@ -74,6 +76,10 @@ pub struct CoreHost {
     invalidated_in: RefCell<BTreeMap<RegionId, u64>>,
     /// Notified when a generation starts.
     pub ts_invalidated: executor::Notify,
+    /// The clients' writes that are running.
+    pub write_permits: WritePermits,
+    /// Orders the mirror's writes of each region.
+    pub mirror_turns: Rc<Latches>,
     /// On core 0: the node's parts of a log backup, and the signal that one was filled or released.
     pub(crate) log_parts: RefCell<Parts>,
     pub(crate) log_parts_changed: executor::Notify,
@@ -95,6 +101,8 @@ impl CoreHost {
             ts_generation: Cell::new(0),
             invalidated_in: RefCell::default(),
             ts_invalidated: executor::Notify::new(),
+            write_permits: WritePermits::default(),
+            mirror_turns: Rc::default(),
             log_parts: RefCell::default(),
             log_parts_changed: executor::Notify::new(),
         })
@@ -107,6 +115,22 @@ impl CoreHost {
         self.ts_generation.set(self.ts_generation.get() + 1);
         self.invalidated_in.borrow_mut().insert(region, self.ts_generation.get());
         self.ts_invalidated.notify();
+    }
+
+    /// Like [`invalidate_timestamps`](Self::invalidate_timestamps) for all regions, whose data another cluster has written.
+    pub fn invalidate_all_timestamps(&self) {
+        self.ts_generation.set(self.ts_generation.get() + 1);
+        self.invalidated_in.borrow_mut().values_mut().for_each(|generation| *generation = self.ts_generation.get());
+        self.ts_invalidated.notify();
+    }
+
+    /// Checks that the cluster's role in a mirror allows a client's write.
+    ///
+    /// # Errors
+    /// The text of an error that the client must not retry.
+    #[inline]
+    pub fn admit_write(&self, intent: WriteIntent) -> Result<WritePermit, String> {
+        self.node.resources.mirror.check_write(intent).map(|()| self.write_permits.issue())
     }
 
     /// Returns the current generation. Record it before requesting a timestamp from PD.

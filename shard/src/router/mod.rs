@@ -10,3 +10,4 @@ pub(crate) mod outbox;
 pub(crate) mod raft_client;
 pub(crate) mod region_map;
 pub(crate) mod relay;
+pub(crate) mod write_permits;

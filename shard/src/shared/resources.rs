@@ -12,6 +12,7 @@ use crate::shared::disk_usage::DiskGauge;
 use crate::shared::gap_switch::GapSwitch;
 use crate::shared::gc_backlog::GcBacklog;
 use crate::shared::log_budget::LogBudget;
+use crate::shared::mirror_gate::MirrorGate;
 use crate::shared::peer_registry::PeerRegistry;
 use crate::shared::region_directory::RegionDirectory;
 use crate::shared::removed_stores::RemovedStores;
@@ -55,6 +56,8 @@ pub struct NodeResources {
     pub downloads: Downloads,
     /// Whether the gaps of a log backup are recorded.
     pub gap_switch: GapSwitch,
+    /// The cluster's role in a mirror.
+    pub mirror: MirrorGate,
     /// The key ranges of the regions.
     pub region_directory: RegionDirectory,
     /// The stores whose Raft messages are refused.
@@ -112,6 +115,7 @@ impl NodeResources {
             is_gc_stopped_in_cluster: AtomicBool::new(false),
             gc_stops: AtomicU64::new(0),
             gap_switch: GapSwitch::default(),
+            mirror: MirrorGate::default(),
             lock_bytes,
             staging,
             import_switches,

@@ -43,6 +43,8 @@ pub struct RegionRead {
     pub is_sampled: bool,
     /// The runs of the range cache that agree with the snapshot, if a scan has asked for them.
     pub runs: Option<Arc<RunView>>,
+    /// Set for a raw read on a standby, which sees no later version and so bypasses the caches.
+    pub raw_ts: Option<base::TimeStamp>,
 }
 
 /// The state that a shard's reads share: the row cache, the range cache, the write times and the last engine snapshot.

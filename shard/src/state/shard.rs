@@ -114,6 +114,7 @@ impl Shard {
             fills_cache: !context.not_fill_cache,
             is_sampled: peer.activity.load.count_read(),
             runs: None,
+            raw_ts: None,
         }
     }
 

@@ -101,6 +101,8 @@ pub struct ShardConfig {
     pub slow_log_write: Duration,
     /// Only for tests: the node registers like release 0.2.0, which closes the version gate.
     pub poses_as_old_release: bool,
+    /// Only for tests: the node registers like TiKV, lacks Basalt's own calls, and has the faults of TiKV's change feed.
+    pub poses_as_tikv: bool,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
     #[default(Duration::from_secs(1))]
     pub busy_timeout: Duration,

@@ -53,7 +53,7 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
         is_raw: session.scope.mode == Mode::Raw,
         checkpoint,
         sort_bytes: (args.sort_memory as usize) << 20,
-        extras: Extras { range_deletes: true, imports: false },
+        extras: Extras { range_deletes: true, ..Extras::default() },
     };
     let result = watch.follow(ChangeFeed::new(&session.stores, options), until).await;
     watch.hold.release(checkpoint).await;

@@ -52,12 +52,30 @@ impl State {
         config: BTreeMap<String, String>,
         now: UnixTime,
     ) -> Result<KeyspaceMeta, KeyspaceError> {
+        self.create_keyspace_as(None, name, config, now)
+    }
+
+    /// Like [`State::create_keyspace`], but with the `wanted` id, as a mirror needs it.
+    pub fn create_keyspace_as(
+        &mut self,
+        wanted: Option<u32>,
+        name: &str,
+        config: BTreeMap<String, String>,
+        now: UnixTime,
+    ) -> Result<KeyspaceMeta, KeyspaceError> {
         check_keyspace_name(name)?;
         if config.len() > CONFIG_MAX || config.iter().any(|(key, value)| key.len() + value.len() > 4096) {
             return Err(KeyspaceError::Config);
         }
-        if self.keyspace_by_name(name).is_some() {
+        if self.keyspace_by_name(name).is_some() || wanted.is_some_and(|id| self.keyspace(id).is_some()) {
             return Err(KeyspaceError::Exists);
+        }
+        if let Some(id) = wanted {
+            if u64::from(id) > ID_MAX {
+                return Err(KeyspaceError::Full);
+            }
+            self.skip_keyspace_ids(id.into());
+            return Ok(self.save_new(id, name, default_config(config), now));
         }
         let (id, end) = self.keyspace_ids.allocate(1, ID_WINDOW);
         if id > ID_MAX {

@@ -67,6 +67,10 @@ impl Feed {
         if self.inbox.has_lost_writes.get() {
             return Err(FeedError::Congested);
         }
+        // The mirror writes the versions of a key in any order, so old values would be wrong.
+        if !self.selection.is_log && self.tap.shard().ctx.is_standby() {
+            return Err(FeedError::Refused("this cluster is a standby; follow the changes of its primary".into()));
+        }
         Ok(self.tap.check()?)
     }
 

@@ -152,6 +152,7 @@ impl Resolver {
             oldest.filter(|_| !feed.has_bug(InjectedBug::FeedIgnoresMemoryLocks))
         };
         let deleting = self.service.fences.floor(&feed.selection.start, &feed.selection.end);
-        feed.advance(in_flight.into_iter().chain(deleting).fold(fresh, TimeStamp::min));
+        let frontier = self.service.host.node.resources.mirror.frontier();
+        feed.advance(in_flight.into_iter().chain(deleting).chain(frontier).fold(fresh, TimeStamp::min));
     }
 }

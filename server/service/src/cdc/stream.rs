@@ -64,9 +64,10 @@ pub(super) async fn serve(
 ) -> Result<(), Status> {
     let (receiver, (version, subscribers)) = (Receiver::new(&endpoint.limits), Default::default());
     let (caller, sink) = (net::Caller::restricted(cx), receiver.sink.clone());
-    let [range_deletes, imports] =
-        [Extras::RANGE_DELETES, Extras::IMPORTS].map(|name| cx.metadata.get_str(name).is_some());
-    let extras = Extras { range_deletes, imports };
+    let is_tikv = endpoint.service.host.shards().iter().any(|shard| shard.ctx.config.poses_as_tikv);
+    let [range_deletes, imports, commits_only] = [Extras::RANGE_DELETES, Extras::IMPORTS, Extras::COMMITS_ONLY]
+        .map(|name| cx.metadata.get_str(name).is_some() && !is_tikv);
+    let extras = Extras { range_deletes, imports, commits_only };
     let stream = Stream { endpoint, caller, is_multiplexed, extras, version, sink, subscribers, responses };
     select(pin!(stream.write(receiver)), pin!(stream.read(requests))).await.factor_first().0
 }
@@ -122,8 +123,8 @@ impl Stream<'_> {
         }
         let subscriber = Subscriber::new(&self.sink, region, request_id, start.len() + end.len())?;
         self.subscribers.borrow_mut().insert((region, request_id), subscriber.clone());
-        let selection =
-            Selection { start, end, is_raw, filters_loop: request.filter_loop, is_log: false, extras: self.extras };
+        let (filters_loop, extras) = (request.filter_loop, self.extras);
+        let selection = Selection { start, end, is_raw, filters_loop, is_log: extras.commits_only, extras };
         let (epoch, checkpoint) = (request.region_epoch, TimeStamp(request.checkpoint_ts));
         host.control(
             host.route(region),

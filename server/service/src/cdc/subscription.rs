@@ -11,7 +11,7 @@ use cdc::{Capture, IncrementalScan, RangeDelete, Rows, Selection};
 use engine::RegionView;
 use executor::{Class, PoolDrop};
 use mvcc::txn::TimeStamp;
-use mvcc::{Cf, ReadError};
+use mvcc::{Cf, Modify, ReadError};
 use proto::cdcpb::event::Entries;
 use proto::kvrpcpb::Context;
 use proto::metapb::RegionEpoch;
@@ -106,7 +106,7 @@ impl<'a> Subscription<'a> {
         let (feed, plan) = open_when_settled(endpoint, registration).await?;
         let view = feed.tap.view()?.fill_cache(false);
         endpoint.resolver.add(&feed);
-        if feed.selection.is_log {
+        if feed.selection.is_log && !feed.selection.extras.commits_only {
             endpoint.log_feeds.borrow_mut().entry(subscriber.region()).or_default().push(Rc::downgrade(&feed));
         }
         let lock_charge = subscriber.budget().lock_quota.force(0);
@@ -153,13 +153,16 @@ impl<'a> Subscription<'a> {
     }
 
     async fn wait_for_room(&self) -> Result<(), FeedError> {
-        let limit = if self.feed.selection.is_log { LOG_STALL_TIMEOUT } else { STALL_TIMEOUT };
+        let is_log_backup = self.feed.selection.is_log && !self.feed.selection.extras.commits_only;
+        let limit = if is_log_backup { LOG_STALL_TIMEOUT } else { STALL_TIMEOUT };
         let room = wait_for_room(&*self.feed.subscriber, || self.feed.check().map(drop));
         executor::timeout(limit, room).await.map_err(|_| FeedError::Congested)?
     }
 
     async fn scan(&mut self, plan: &RangePlan, mut scan: IncrementalScan<RegionView>) -> Result<(), FeedError> {
         let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
+        // TiKV sends the rows of its scan and of later writes independently, so a commit may overtake its prewrite.
+        let mut delayed = self.feed.tap.shard().ctx.config.poses_as_tikv.then(Vec::new);
         while !scan.is_done() {
             self.wait_for_room().await?;
             self.feed.subscriber.budget().follow(limits);
@@ -175,11 +178,19 @@ impl<'a> Subscription<'a> {
             let permit = limits.scans.acquire().await;
             (output, self.capture, scan) = plan.run(step).await.map_err(RegionError::from)?;
             drop(permit);
+            if let Some(delayed) = &mut delayed {
+                delayed.push(output);
+                continue;
+            }
             let bytes = self.send(output)?;
             let pause = limits.scan_rate.take(executor::now(), bytes as u64);
             if bytes > SMALL_STEP_BYTES && !pause.is_zero() {
                 executor::sleep(pause).await;
             }
+        }
+        if let Some(delayed) = delayed {
+            self.convert_writes().await?;
+            delayed.into_iter().try_for_each(|output| self.send(output).map(drop))?;
         }
         Ok(())
     }
@@ -231,8 +242,15 @@ impl<'a> Subscription<'a> {
             }
             let (mut capture, subscriber) = (std::mem::take(&mut self.capture), self.feed.subscriber.clone());
             let (view, resolved) = (self.feed.tap.view()?, self.feed.resolved.get());
+            // TiKV takes all live writes of keys that start with `r` for raw ones.
+            let drops_r = self.feed.tap.shard().ctx.config.poses_as_tikv && !self.feed.selection.is_raw;
             let step = move || {
-                batch.iter().for_each(|write| capture.push(write.changes()));
+                for mut changes in batch.iter().map(shard::AppliedWrite::changes) {
+                    changes.retain(|change| {
+                        !(drops_r && matches!(change, Modify::Put { key, .. } if key.starts_with(b"r")))
+                    });
+                    capture.push(changes);
+                }
                 (capture.step(&view, resolved, step_bytes).map(|rows| Output::new(&*subscriber, rows)), capture)
             };
             let output;

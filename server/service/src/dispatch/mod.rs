@@ -41,6 +41,7 @@ impl TikvService {
         if start >= end {
             return Ok(());
         }
+        let _permit = self.host.admit_write(shard::WriteIntent::New)?;
         let (start, end) = (mvcc::txn::key::encode(start), mvcc::txn::key::encode(end));
         Box::pin(shard::import::checkpoint_log(&self.host, (start.clone(), end.clone()))).await;
         let range = (start.clone(), end.clone());

@@ -218,6 +218,7 @@ pub(super) async fn write_rows(importer: &Importer, request: WriteRowsRequest) -
     };
     let (context, changes) = executor::blocking(Class::Background, convert).await?;
     importer.check_cluster(&context)?;
+    let _permit = importer.admit_write()?;
     let error = Box::pin(write_versions(&importer.host, context, changes)).await.err().map(retryable);
     Ok(pb::IngestResponse { error })
 }

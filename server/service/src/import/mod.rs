@@ -4,7 +4,8 @@
 //! the file from pairs, `upload` from a finished SST, and `download` from a backup file with the help of `fetch` and
 //! `rewrite`. `batch` builds it from several backup files, which `merge` joins and `latest` thins out. All use `stage`.
 //! The client then has the leader ingest the file. `duplicates` finds the keys that were imported twice, and `peer`
-//! serves the leader's calls to the other replicas. `apply` writes the changes of a log backup.
+//! serves the leader's calls to the other replicas. `apply` writes the changes of a log backup, and `rows` stages those
+//! of a mirror.
 //!
 //! Requests are served on their connection's core, and their file I/O on the blocking pool.
 
@@ -18,9 +19,12 @@ mod latest;
 mod merge;
 mod peer;
 mod rewrite;
+mod rows;
 mod stage;
 mod upload;
 mod write;
+
+pub(crate) use rows::stage_rows;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,7 +37,7 @@ use proto::kvrpcpb::Context;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use shard::import::ImportError;
 use shard::staging::ImportConfig;
-use shard::{CoreHost, RegionError, check_store};
+use shard::{CoreHost, RegionError, WriteIntent, WritePermit, check_store};
 
 use crate::shared::BackgroundLimits;
 use crate::state::pd_clock::{PdClock, StoredTsError};
@@ -91,6 +95,11 @@ impl Importer {
         })
     }
 
+    /// Checks the cluster's role in a mirror. Importers give up after this status.
+    fn admit_write(&self) -> Result<WritePermit, Status> {
+        self.host.admit_write(WriteIntent::New).map_err(Status::invalid_argument)
+    }
+
     /// Checks that the node accepts ingestions now.
     fn check_admission(&self) -> Result<(), RegionError> {
         let resources = &self.host.node.resources;
@@ -110,6 +119,7 @@ impl Importer {
         if ssts.len() > FILES_MAX {
             return Err(Status::invalid_argument(format!("an ingest may have at most {FILES_MAX} files")));
         }
+        let _permit = self.admit_write()?;
         let ingested = async {
             check_store(self.host.node.store, &context)?;
             self.check_admission()?;
@@ -168,6 +178,7 @@ impl ImportSst for Importer {
 
     async fn apply(&self, _: CallContext, request: pb::ApplyRequest) -> Result<pb::ApplyResponse, Status> {
         self.check_cluster(&request.context.clone().unwrap_or_default())?;
+        let _permit = self.admit_write()?;
         Ok(Box::pin(apply::serve(self, request)).await)
     }
 

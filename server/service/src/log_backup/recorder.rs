@@ -122,7 +122,7 @@ impl Recorder {
                 is_raw: start == "r",
                 is_log: true,
                 filters_loop: false,
-                extras: Extras { range_deletes: is_native, imports: true },
+                extras: Extras { range_deletes: is_native, imports: true, commits_only: false },
             };
             ranges.iter().filter_map(move |(start, end)| clamp(&kind, start, end))
         });

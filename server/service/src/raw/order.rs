@@ -9,7 +9,7 @@ use executor::Class;
 use futures_util::FutureExt as _;
 use mvcc::raw::{RawMode, RawReader};
 use proto::kvrpcpb::Context;
-use shard::{LatchGuard, LatchSet, PendingWrite, RegionError, WriteOptions, WriteResponse};
+use shard::{LatchGuard, LatchSet, PendingWrite, RegionError, WriteIntent, WriteOptions, WritePermit, WriteResponse};
 
 use crate::request::Request;
 use crate::state::causal_ts::InFlight;
@@ -26,6 +26,7 @@ pub(crate) struct Stamp {
     turn: Option<LatchGuard>,
     in_flight: Option<InFlight>,
     pass: Option<Pass>,
+    permit: Option<WritePermit>,
 }
 
 impl Stamp {
@@ -38,7 +39,7 @@ impl Stamp {
     pub(super) async fn finish(self, writing: PendingWrite) -> Result<WriteResponse, RegionError> {
         drop((self.turn, self.pass));
         let Some(in_flight) = self.in_flight else { return writing.wait().await };
-        executor::spawn_local(Class::Foreground, writing.wait().inspect(|_| drop(in_flight))).await
+        executor::spawn_local(Class::Foreground, writing.wait().inspect(|_| drop((in_flight, self.permit)))).await
     }
 
     /// Confines the write to the timestamp's term. Another leader or core respects neither its turn nor its latches.
@@ -51,8 +52,11 @@ impl Request {
     pub(crate) async fn stamp(&self, context: &Context, reader: RawReader) -> Outcome<Stamp> {
         let (mut stamp, service) = (Stamp::default(), &self.service);
         if reader.mode != RawMode::V2 {
+            self.check_unversioned_write(context)?;
             return Ok(stamp);
         }
+        // Before the timestamp, which a standby's PD may not have to spare.
+        stamp.permit = Some(self.admit_write(WriteIntent::New)?);
         loop {
             stamp.ts = service.causal_ts.next(&service.host, RegionId(context.region_id)).await?;
             if stamp.turn.is_some() || service.write_turns.is_empty() {
@@ -66,6 +70,13 @@ impl Request {
         stamp.in_flight = Some(service.causal_ts.start_write(RegionId(context.region_id), stamp.ts));
         stamp.pass = Some(service.fences.pass(RegionId(context.region_id)));
         Ok(stamp)
+    }
+
+    /// Checks a write under API V1.
+    pub(super) fn check_unversioned_write(&self, context: &Context) -> Outcome<()> {
+        let is_fatal = self.service.cdc.subscriptions.get() > 0 && self.shard(context)?.ctx.config.poses_as_tikv;
+        assert!(!is_fatal, "a raw write of API V1 ends a TiKV that serves a change feed");
+        self.admit_write(WriteIntent::Unversioned).map(drop)
     }
 
     /// Returns a fresh stamp that has the turn, once all writes with earlier ones are proposed.

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use base::RegionId;
+use base::{RegionId, TimeStamp};
 use bytes::Bytes;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
 use mvcc::run_loader::RunKind;
@@ -24,24 +24,25 @@ const RANGES_PER_SLICE: usize = 8;
 
 impl Request {
     /// Takes a snapshot at the leader, or at any peer for a replica read or stale read.
-    async fn raw_snapshot(&mut self, context: &Context) -> Result<(Rc<Shard>, RegionRead), RegionError> {
-        if !context.replica_read && !context.stale_read {
-            return self.leader_snapshot(context).await;
-        }
-        let shard = self.shard(context)?;
-        let read = shard::read::replica_read(&shard, context).await?;
-        self.tracker.record_snapshot();
+    async fn raw_snapshot(&mut self, context: &Context) -> Outcome<(Rc<Shard>, RegionRead)> {
+        let ts = self.read_ts(TimeStamp::MAX);
+        let (shard, mut read) = if !context.replica_read && !context.stale_read {
+            self.leader_snapshot(context).await?
+        } else {
+            let shard = self.shard(context)?;
+            let read = shard::read::replica_read(&shard, context).await?;
+            self.tracker.record_snapshot();
+            (shard, read)
+        };
+        self.check_readable(context, ts)?;
+        read.raw_ts = Some(ts).filter(|ts| !ts.is_max() && self.mode() == RawMode::V2);
         Ok((shard, read))
     }
 
     /// Like [`raw_snapshot`](Self::raw_snapshot), with the runs of the range cache.
-    async fn scan_snapshot(
-        &mut self,
-        context: &Context,
-        reader: RawReader,
-    ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
+    async fn scan_snapshot(&mut self, context: &Context, reader: RawReader) -> Outcome<(Rc<Shard>, RegionRead)> {
         let (shard, mut read) = self.raw_snapshot(context).await?;
-        if reader.can_use_runs() {
+        if reader.can_use_runs() && read.raw_ts.is_none() {
             self.attach_runs(&mut read, RunKind::Raw(reader.mode), Default::default());
         }
         Ok((shard, read))
@@ -148,7 +149,7 @@ impl Request {
         key: &[u8],
         before: usize,
     ) -> Option<RawValue> {
-        if reader.cf != Cf::Default {
+        if reader.cf != Cf::Default || read.raw_ts.is_some() {
             return None;
         }
         let row = match reader.mode {
@@ -164,6 +165,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_request(&context, &message.cf, [&message.key])?;
         if !reader.mode.has_ttl() {
+            assert!(!self.shard(&context)?.ctx.config.poses_as_tikv, "this request ends a TiKV without TTLs");
             return Err(CommandError::Request("ttl is not enabled, but get ttl request".into()));
         }
         let (_, read) = self.raw_snapshot(&context).await?;
@@ -300,7 +302,7 @@ impl Scanner for ChecksumScan {
 }
 
 pub(crate) fn cache_row(shard: &Shard, read: &RegionRead, reader: RawReader, key: &[u8], found: &RawValue) {
-    if reader.cf == Cf::Default {
+    if reader.cf == Cf::Default && read.raw_ts.is_none() {
         let row = Row { value: found.value.clone(), time: found.expires };
         shard.cache_row(read, KeyKind::Raw, &reader.mode.prefix(key), &row);
     }

@@ -12,7 +12,7 @@ use super::order::Stamp;
 use super::read::value_bytes;
 use crate::request::Request;
 use crate::types::response::{CommandError, Outcome};
-use shard::{InjectedBug, LatchSet, RegionError, Retry, WriteOptions};
+use shard::{InjectedBug, LatchSet, RegionError, Retry, WriteIntent, WriteOptions};
 
 /// How long a write without a deadline waits for its result after the leader is lost.
 const UNDETERMINED_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -221,6 +221,7 @@ impl Request {
         let (service, range) = (self.service.clone(), (start.clone(), end.clone()));
         let changes = vec![Modify::DeleteRange { cf: reader.cf, start, end }];
         if reader.mode != RawMode::V2 {
+            self.check_unversioned_write(&context)?;
             Box::pin(self.write_with(&context, changes, WriteOptions::default(), Stamp::default())).await?;
             return Ok(kv::RawDeleteRangeResponse::default());
         }
@@ -264,6 +265,8 @@ impl Request {
     ) -> Outcome<kv::RawCasResponse> {
         let unlatched = self.shard(&context)?.ctx.config.is_injected(InjectedBug::NoLatches);
         let latched = (!unlatched).then_some(&message.key[..]);
+        // A standby must not compare with a version above its frontier.
+        let _permit = self.admit_write(WriteIntent::New)?;
         let _latches = self.latch(&context, LatchSet::of(latched)).await?;
         let (_, read) = self.leader_snapshot(&context).await?;
         self.check_keys(&read, [&message.key])?;

@@ -15,6 +15,7 @@ pub(crate) mod sampling;
 pub(crate) mod scan;
 mod serve;
 pub(crate) mod slow;
+mod standby;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -222,4 +223,5 @@ pub(crate) async fn start_repair_on(host: &shard::CoreHost, region: RegionId) ->
 pub(crate) fn region_view(read: &RegionRead, tier: Tier) -> RegionView {
     RegionView::new(read.snapshot.clone(), tier, read.region.start_key.clone(), read.region.end_key.clone())
         .with_runs(read.runs.clone())
+        .with_raw_ts(read.raw_ts)
 }

@@ -78,6 +78,7 @@ impl Request {
 
     /// Takes a snapshot at the leader for a checksum, which a flashback does not block.
     async fn checksum_snapshot(&mut self, context: &Context, ts: TimeStamp) -> Outcome<RegionRead> {
+        self.wait_until_readable(context, ts).await?;
         self.admit_read(context, ts).await?;
         // A region in a flashback serves reads from before the flashback, so timestamp zero always passes.
         let (_, read) = self.leader_snapshot_at(context, TimeStamp::ZERO).await?;
@@ -101,6 +102,7 @@ impl Request {
     ) -> Outcome<cop::Response> {
         let zone = self.service.time_zones.of_request(message).await.map_err(CommandError::Request)?;
         self.wait_for_quota().await?;
+        let read_ts = options.ts.0;
         let (started, seed) = (executor::now(), executor::with_rng(|prng| prng.next_u64()));
         let now = executor::unix_time();
         let is_small = message.data.len() <= PLAN_BYTES_ON_CORE && !self.are_many(message.ranges.len());
@@ -123,7 +125,7 @@ impl Request {
             if task.keys_to_look_up().is_empty() {
                 break;
             }
-            let at = (message.start_ts, task.needs_commit_ts());
+            let at = (read_ts, task.needs_commit_ts());
             let rows = Box::pin(self.look_up(context, at, task.keys_to_look_up())).await?;
             task.supply_rows(rows);
             self.reserve_result(task.bytes())?;

@@ -10,7 +10,7 @@ use mvcc::Modify;
 use mvcc::txn::{TimeStamp, command};
 use proto::kvrpcpb::{self as kv, Context};
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
-use shard::{InjectedBug, RegionError, WriteOptions, WriteResponse};
+use shard::{InjectedBug, RegionError, WriteIntent, WriteOptions, WriteResponse};
 
 use crate::TikvService;
 use crate::raw::write::allow_on_full_disk;
@@ -36,6 +36,7 @@ impl Request {
         let (options, service) =
             (WriteOptions { deadline: self.deadline, retry, ..Default::default() }, self.service.clone());
         let (region, range) = (RegionId(context.region_id), (start, end));
+        let _permit = self.admit_write(WriteIntent::New)?;
         let gap = Box::pin(service.prepare_range_delete(region, &range)).await?;
         // In a separate task, so that a client disconnect cannot open the fence early.
         let result =

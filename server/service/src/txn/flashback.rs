@@ -23,8 +23,8 @@ use mvcc::txn::TimeStamp;
 use mvcc::txn::command::Flashback;
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb::Region;
-use shard::import::{OpenGap, checkpoint_log};
-use shard::{InjectedBug, RegionRead};
+use shard::import::{OpenGap, checkpoint_log, unmirrored};
+use shard::{InjectedBug, RegionRead, WriteIntent};
 
 use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
@@ -72,6 +72,7 @@ impl Request {
     ) -> Outcome<kv::PrepareFlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
+        let _permit = self.admit_write(WriteIntent::New)?;
         let work = Flashback::prepare(&message)?;
         let source = Source::of(&work, message.version);
         self.check_stored_ts(start_ts).await?;
@@ -95,6 +96,7 @@ impl Request {
     ) -> Outcome<kv::FlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
+        let _permit = self.admit_write(WriteIntent::New)?;
         let work = Flashback::to_version(&message)?;
         let source = Source::of(&work, message.version);
         // Later async commits and 1PCs must get a commit timestamp above the flashback's.
@@ -157,7 +159,10 @@ impl Request {
         source: &Source,
         work: Flashback,
     ) -> Outcome<kv::FlashbackToVersionResponse> {
-        self.run_flashback(context, start_ts, source, work).await?;
+        // A mirror's feed may have passed the commit timestamp before the region was closed.
+        let (host, region) = (self.service.host.clone(), self.shard(context)?.region(context)?);
+        let range = <[_; 2]>::from(source.within(&region)).map(Bytes::copy_from_slice).into();
+        unmirrored(&host, range, Box::pin(self.run_flashback(context, start_ts, source, work)), |_| true).await?;
         shard::admin::finish_flashback(&*self.shard(context)?, context, start_ts).await?;
         self.service.flashback_closures.borrow_mut().remove(&(start_ts, RegionId(context.region_id)));
         Ok(kv::FlashbackToVersionResponse::default())

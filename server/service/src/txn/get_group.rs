@@ -121,6 +121,7 @@ impl TxnGetGroup {
         let (key, ts) = parse(body)?;
         let (concurrency, config) = (&self.request.service.concurrency, &self.shard.ctx.config);
         self.request.check_txn(&self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
+        self.request.check_readable(&self.context, ts).ok()?;
         self.options.ts = ts;
         if !config.is_injected(InjectedBug::ReadSkipsMaxTsUpdate) {
             concurrency.update_max_ts(ts);

@@ -126,12 +126,25 @@ impl Request {
 
     fn read_options(&self, context: &Context, ts: u64) -> ReadOptions {
         let status_cache = self.service.txn_statuses.borrow().clone();
-        ReadOptions { status_cache, ..ReadOptions::from_context(context, ts) }
+        ReadOptions { status_cache, ..ReadOptions::from_context(context, self.read_ts(TimeStamp(ts)).0) }
     }
 
     /// Takes a snapshot for a read of `ranges`. Afterwards no async commit or 1PC gets a commit timestamp at or below
     /// the read's. The caller must check the memory locks before its next await.
     async fn snapshot_at(
+        &mut self,
+        context: &Context,
+        options: &ReadOptions,
+        ranges: impl FnOnce() -> Vec<kv::KeyRange>,
+    ) -> Outcome<RegionRead> {
+        self.wait_until_readable(context, options.ts).await?;
+        let read = self.any_snapshot_at(context, options, ranges).await?;
+        // A rewind may have begun meanwhile.
+        self.check_readable(context, options.ts).map(|()| read)
+    }
+
+    /// Like [`snapshot_at`](Self::snapshot_at), also for a timestamp at which a standby lacks data.
+    async fn any_snapshot_at(
         &mut self,
         context: &Context,
         options: &ReadOptions,

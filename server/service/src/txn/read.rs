@@ -31,6 +31,7 @@ impl Request {
         self.service.concurrency.check(&key, &options)?;
         let encoded = key::encode(&key);
         self.check_inside(&read, [&encoded])?;
+        let ts = options.ts;
         let found = match self.cached_value_at(&read, &encoded, &options, 0) {
             Some(found) => found,
             None => {
@@ -46,7 +47,7 @@ impl Request {
                 found
             }
         };
-        gc_horizon::check_read(&read, TimeStamp(message.version), gc_horizon::ranges_of(&[encoded]))?;
+        gc_horizon::check_read(&read, ts, gc_horizon::ranges_of(&[encoded]))?;
         let commit_ts = if message.need_commit_ts { found.commit_ts.0 } else { 0 };
         Ok(match found.value {
             Some(value) => {
@@ -203,7 +204,7 @@ impl Request {
         self.check_resolver_ts(&context, max).await?;
         // The API version is not checked, because GC scans all locks.
         let context = kv::Context { replica_read: false, stale_read: false, ..context };
-        let read = self.snapshot_at(&context, &ReadOptions::from_context(&context, max.0), Vec::new).await?;
+        let read = self.any_snapshot_at(&context, &ReadOptions::from_context(&context, max.0), Vec::new).await?;
         let (start, end) = (&read.region.start_key, &read.region.end_key);
         let limit = message.limit as usize;
         let mut scan = LockScan::new(LockFilter::UpTo(max), &message.start_key, &message.end_key, start, end, limit);

@@ -58,6 +58,10 @@ impl Request {
     pub(crate) async fn read_index(&mut self, message: kv::ReadIndexRequest) -> Outcome<kv::ReadIndexResponse> {
         let context = message.context.unwrap_or_default();
         super::check_isolation(&context)?;
+        // For backups. Other readers check their own node's role.
+        if !TimeStamp(message.start_ts).is_max() {
+            self.wait_until_readable(&context, TimeStamp(message.start_ts)).await?;
+        }
         let options = ReadOptions::from_context(&context, message.start_ts);
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;

@@ -19,7 +19,7 @@ use crate::request::cost::with_busy_time;
 use crate::state::waiter_manager::WaitHandle;
 use crate::types::response::Outcome;
 use engine::RegionView;
-use shard::{InjectedBug, LatchSet, RegionError, RegionStatus};
+use shard::{InjectedBug, LatchSet, RegionError, RegionStatus, WriteIntent};
 
 /// How long an async commit or 1PC prewrite repeats its read because `max_ts` was invalidated during the read. That
 /// happens when this core begins to lead the region or the region gains keys; see `concurrency_manager`.
@@ -188,6 +188,8 @@ impl Request {
         }
         concurrency.validate_ts(host, raises_max_ts_to).await?;
         self.check_stored_ts(stored_ts).await?;
+        let _permit = self.admit_write(if locking_txn.is_some() { WriteIntent::New } else { WriteIntent::Finish })?;
+        host.write_permits.record_ts(stored_ts);
         let bug = self.injected_bug(context);
         let encode = move || {
             let encoded = encode_all(&keys);
@@ -254,6 +256,7 @@ impl Request {
             }
         };
         let max_ts = if ignores_max_ts { TimeStamp::ZERO } else { concurrency.max_ts() };
+        host.write_permits.record_ts(max_ts);
         // Readers see the memory locks from the moment at which `max_ts` was read until the write completes, so none
         // misses a commit at or below its timestamp. With few keys, `for_keys` does not suspend.
         let shows_locks = bug != Some(InjectedBug::PrewriteSkipsMemoryLocks);

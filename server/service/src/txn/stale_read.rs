@@ -85,7 +85,8 @@ impl Request {
         if !options.ts.is_max() {
             mark_active(&self.service, region);
         }
-        if safe_ts(&shard, region) >= options.ts {
+        let safe_ts = safe_ts(&shard, region);
+        if safe_ts >= options.ts && self.service.host.node.resources.mirror.is_final(safe_ts) {
             return Ok(Some(read_applied(&shard, context, 0, options.ts).await?));
         }
         let Some(leader) = leader? else { return Ok(None) };

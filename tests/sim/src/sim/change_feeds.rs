@@ -159,7 +159,7 @@ pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) 
     async move {
         let client = Box::pin(connect(&history)).await;
         let open = |checkpoint| {
-            let extras = Extras { range_deletes: !has_lost_records(), imports: false };
+            let extras = Extras { range_deletes: !has_lost_records(), ..Extras::default() };
             ChangeFeed::new(&client, FeedOptions { range: range.clone(), is_raw, checkpoint, sort_bytes, extras })
         };
         let (mut feed, mut changes, mut end) = (open(checkpoint), Vec::new(), None);

@@ -128,7 +128,7 @@ struct SharedRead {
 impl SharedRead {
     /// Returns `None` unless the local peer is the leader and can read without waiting.
     fn new(service: &Rc<TikvService>, context: &Bytes, arrived: Instant) -> Option<SharedRead> {
-        let context = Context::decode(context.clone()).ok()?;
+        let context = Context::decode(context.clone()).ok().filter(|_| service.host.node.resources.mirror.is_open())?;
         let request =
             Request::new(service.clone(), None, Tracker { arrived, started: executor::now(), ..Tracker::default() });
         let reader = request.check_raw_request(&context, "", []).ok()?;

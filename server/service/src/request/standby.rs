@@ -1,0 +1,64 @@
+//! The limits that a mirror puts on clients' requests.
+
+use std::time::Duration;
+
+use base::{CoreId, TimeStamp};
+use proto::errorpb;
+use proto::kvrpcpb::Context;
+use shard::{CoordinatorMessage, ReadRefusal, WriteIntent, WritePermit};
+
+use super::Request;
+use crate::types::response::{CommandError, Outcome};
+
+/// How long a read waits for the frontier. A client's timestamp is usually newer only than the node's copy of it.
+const FRONTIER_WAIT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_micros(250);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
+
+impl Request {
+    /// Returns the permit for a write. Clients pass a refusal on to their application.
+    #[inline]
+    pub(crate) fn admit_write(&self, intent: WriteIntent) -> Outcome<WritePermit> {
+        self.service.host.admit_write(intent).map_err(CommandError::Request)
+    }
+
+    /// Returns the timestamp of the data that a read at `ts` gets.
+    #[inline]
+    pub(crate) fn read_ts(&self, ts: TimeStamp) -> TimeStamp {
+        self.service.host.node.resources.mirror.read_ts(ts)
+    }
+
+    /// Checks that the cluster has complete data at `ts`.
+    #[inline]
+    pub(crate) fn check_readable(&self, context: &Context, ts: TimeStamp) -> Outcome<()> {
+        self.service.host.node.resources.mirror.check_read(ts).map_err(|refusal| to_error(context, refusal))
+    }
+
+    /// Like [`check_readable`](Self::check_readable), but waits a moment for the data.
+    pub(crate) async fn wait_until_readable(&self, context: &Context, ts: TimeStamp) -> Outcome<()> {
+        let (host, mut pause, mut waited) = (&self.service.host, POLL_INTERVAL_MIN, Duration::ZERO);
+        loop {
+            match host.node.resources.mirror.check_read(ts) {
+                Err(ReadRefusal::NotYet(_)) if waited < FRONTIER_WAIT => {}
+                result => return result.map_err(|refusal| to_error(context, refusal)),
+            }
+            if waited.is_zero() {
+                host.control_lossy(CoreId(0), CoordinatorMessage::RefreshMirror);
+            }
+            Box::pin(executor::sleep(pause)).await;
+            (waited, pause) = (waited + pause, POLL_INTERVAL_MAX.min(pause * 2));
+        }
+    }
+}
+
+#[cold]
+fn to_error(context: &Context, refusal: ReadRefusal) -> CommandError {
+    match refusal {
+        ReadRefusal::NotYet(message) | ReadRefusal::Skipped(message) => {
+            let (region_id, peer_id) = (context.region_id, context.peer.map_or(0, |peer| peer.id));
+            let data_is_not_ready = Some(errorpb::DataIsNotReady { region_id, peer_id, safe_ts: 0 });
+            CommandError::Relayed(Box::new(errorpb::Error { message, data_is_not_ready, ..Default::default() }))
+        }
+        ReadRefusal::Never(message) => CommandError::Read(message),
+    }
+}
