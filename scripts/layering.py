@@ -43,6 +43,7 @@ ALLOWED: dict[str, set[str]] = {
         "external-storage",
         "backup-log",
     },
+    "mirror": {"base", "proto", "executor", "net", "cdc", "pd-client", "client", "backup"},
     "shard": {"base", "proto", "executor", "net", "raftstore", "mvcc", "cdc", "engine", "raftlog"},
     "service": {
         "base",
@@ -111,9 +112,9 @@ MODULE_ORDER = {
     "import admin migration consistency maintenance unsafe_recovery status driver",
     "pd": "byte_size clock metrics signal slices storage config error health leader grpc console http member server",
     "service": "config shared types state request raw txn split raft deadlock dispatch backup_file backup import cdc "
-    "log_backup metering",
+    "log_backup metering mirror",
     "server": "config error log_place ident state_file node inventory encryption reserve_files log_dir coordinator "
-    "disk_monitor pd gc compare unsafe_recovery log_backup drain upgrade log_repair survey settings status control "
+    "disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey settings status control "
     "lock_search lock_resolver dispatch shutdown readiness startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",

@@ -35,6 +35,8 @@ pub enum Command {
     Backup(Box<crate::backup::BackupArgs>),
     /// Restore a backup of raw or transactional keys.
     Restore(Box<crate::backup::RestoreArgs>),
+    /// Keep a second cluster current, from Basalt or from TiKV, and switch between the two.
+    Mirror(Box<crate::mirror::MirrorArgs>),
     /// Create a CA and the certificates of a cluster, and issue or renew certificates.
     Cert(crate::cert::CertArgs),
     /// Benchmark a cluster and this machine.

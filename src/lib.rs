@@ -9,6 +9,7 @@ pub mod ctl;
 pub mod engine;
 pub mod launch;
 pub mod logging;
+pub mod mirror;
 #[cfg(test)]
 mod reference;
 pub mod security;

@@ -51,6 +51,7 @@ fn run(cli: Cli) -> Result<()> {
         Command::Ctl(args) => ctl::run(args, <Cli as clap::CommandFactory>::command),
         Command::Backup(args) => basalt::backup::run_backup(*args),
         Command::Restore(args) => basalt::backup::run_restore(*args),
+        Command::Mirror(args) => basalt::mirror::run(*args),
         Command::Cert(args) => basalt::cert::run(args),
         Command::Perf(args) => {
             let (flush_at_bytes, backup) =

@@ -275,13 +275,13 @@ fn compression(name: &str) -> CompressionType {
 }
 
 /// br counts its rate limit in MiB, so a small number without a unit is probably a mistake.
-fn parse_rate(text: &str) -> Result<u64> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     let bytes = parse_size(text)?;
     ensure!(bytes == 0 || bytes >= 1 << 10, "it must be 0 or at least 1KiB; write it with a unit, like 64MiB");
     Ok(bytes)
 }
 
-pub(super) fn parse_period(text: &str) -> Result<Duration> {
+pub(crate) fn parse_period(text: &str) -> Result<Duration> {
     let period = parse_duration(text)?;
     ensure!(period >= Duration::from_secs(1), "it must be at least 1s");
     Ok(period)

@@ -1,8 +1,8 @@
 //! `basalt backup`, its subcommands, and `basalt restore`. The crate `backup` has their logic.
 
-mod args;
+pub(crate) mod args;
 mod log;
-mod progress;
+pub(crate) mod progress;
 mod report;
 mod verify;
 
@@ -52,7 +52,7 @@ pub fn run_restore(args: RestoreArgs) -> Result<()> {
 }
 
 /// Runs a command on one core, with a blocking pool for all CPUs.
-fn run<A: Send + Sync + 'static>(
+pub(crate) fn run<A: Send + Sync + 'static>(
     args: A,
     command: impl AsyncFn(&A) -> Result<()> + Send + Sync + 'static,
 ) -> Result<()> {

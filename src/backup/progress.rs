@@ -12,7 +12,7 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Display {
+pub(crate) struct Display {
     started: Instant,
     /// The current stage. It counts even if it is hidden.
     bar: RefCell<ProgressBar>,
@@ -21,13 +21,13 @@ pub(super) struct Display {
 }
 
 impl Display {
-    pub(super) fn new() -> Display {
+    pub(crate) fn new() -> Display {
         let (started, bar) = (executor::now(), RefCell::new(ProgressBar::hidden()));
         Display { started, bar, unit: Cell::new(Unit::Bytes), printed: Cell::new(started) }
     }
 
     /// Removes the bar, and returns the time since the start.
-    pub(super) fn finish(self) -> Duration {
+    pub(crate) fn finish(self) -> Duration {
         executor::now().since(self.started)
     }
 

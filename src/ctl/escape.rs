@@ -41,7 +41,7 @@ fn push_byte(out: &mut String, byte: u8, is_escaped: bool) {
 }
 
 /// Formats a key so that [`parse_key`] restores it, also after it was copied from a terminal into an argument.
-pub(super) fn key(bytes: &[u8]) -> String {
+pub(crate) fn key(bytes: &[u8]) -> String {
     let resembles_flag = bytes.starts_with(b"--") || bytes.starts_with(b"-h");
     escape_with(bytes, |out, offset, byte| {
         let is_escaped = match byte {
@@ -65,7 +65,7 @@ pub(super) fn line(text: &str) -> String {
 }
 
 /// Like [`line()`], but keeps line feeds and tabs.
-pub(super) fn lines(text: &str) -> String {
+pub(crate) fn lines(text: &str) -> String {
     let is_escaped = |byte: u8| byte.is_ascii_control() && !matches!(byte, b'\n' | b'\t');
     escape_with(text.as_bytes(), |out, _, byte| push_byte(out, byte, is_escaped(byte)))
 }

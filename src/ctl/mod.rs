@@ -7,7 +7,7 @@ mod cluster;
 mod consistency;
 mod console;
 mod encryption;
-mod escape;
+pub(crate) mod escape;
 mod gc;
 mod health;
 mod json_file;

@@ -1,0 +1,16 @@
+//! The commands that change roles, and the comparison. Each checks the state first, and may be repeated after any failure.
+
+mod promote;
+mod rewind;
+mod start;
+mod stop;
+mod switch;
+mod verify;
+mod wait;
+
+pub use promote::{Promotion, promote};
+pub use rewind::{Lost, export, rewind};
+pub use start::start;
+pub use stop::stop;
+pub use switch::{SwitchOptions, Switched, switch};
+pub use verify::{Comparison, Difference, VerifyOptions, verify};

@@ -1,0 +1,72 @@
+//! `promote`: lets a standby accept writes without its primary, for good or for a trial.
+
+use backup::Progress;
+use pd_client::{MirrorRecord, MirrorRole};
+
+use crate::roles::finish_rewinding;
+use crate::{Command, Error, Result, Rewound, Side};
+
+/// The settings of a promotion.
+#[derive(Clone, Debug, Default)]
+pub struct Promotion {
+    /// The primary stays one, and the standby's own writes will be rewound.
+    pub is_trial: bool,
+    /// Promotes a TiKV, which may have parts of transactions after its frontier.
+    pub is_forced: bool,
+    /// The stores whose processes are certainly not running. They matter only after a trial.
+    pub stopped_stores: Vec<u64>,
+}
+
+/// Rewinds `standby` to its frontier, and opens it.
+pub fn promote<'a>(standby: &'a Side, promotion: &'a Promotion, progress: &'a dyn Progress) -> Command<'a, Rewound> {
+    Box::pin(async move {
+        let wanted = if promotion.is_trial { MirrorRole::Trial } else { MirrorRole::Primary };
+        loop {
+            let seen = standby.record().await?;
+            if seen.role == wanted {
+                return Ok(Rewound::at(if promotion.is_trial { seen.frontier } else { seen.promoted_at }));
+            }
+            let attempt = async {
+                check(standby, &seen, promotion).await?;
+                let change = |record: MirrorRecord| MirrorRecord {
+                    next_role: wanted,
+                    awaits_stores: record.role == MirrorRole::Trial || record.awaits_stores,
+                    stopped_stores: promotion.stopped_stores.clone(),
+                    ..record.with_role(MirrorRole::Rewinding)
+                };
+                let rewinding = standby.update(&seen, change).await?;
+                Box::pin(finish_rewinding(standby, &rewinding, None, progress)).await
+            };
+            match attempt.await {
+                // `run` has claimed the standby, or has finished the promotion.
+                Err(_) if standby.record().await?.generation > seen.generation + 1 => {}
+                Err(Error::Superseded) => {}
+                outcome => return outcome,
+            }
+        }
+    })
+}
+
+async fn check(standby: &Side, record: &MirrorRecord, promotion: &Promotion) -> Result<()> {
+    let refuse = |reason: &str| Err(Error::Refused(format!("{standby} {reason}")));
+    if record.role == MirrorRole::Independent {
+        return refuse("is no standby");
+    } else if record.is_primary() {
+        return refuse("is the primary; name the standby with --to");
+    } else if record.frontier == 0 {
+        return refuse("has no complete copy of any moment; `basalt mirror stop` opens it with the data that it has");
+    } else if standby.is_tikv && promotion.is_trial {
+        return refuse("runs TiKV, which cannot be rewound after a trial");
+    } else if standby.is_tikv && !promotion.is_forced {
+        return refuse(
+            "runs TiKV, which cannot be rewound, and so may have parts of its last transactions; add --force",
+        );
+    } else if !standby.is_tikv && !standby.hold_gc(record.frontier, record.gc_hold_s).await? {
+        return refuse(
+            "has collected the versions of its frontier; `basalt mirror stop` opens it with the data that it has",
+        );
+    } else if promotion.is_trial && record.role == MirrorRole::Rewinding && record.next_role != MirrorRole::Trial {
+        return refuse("is changing its role; see `basalt mirror status`");
+    }
+    if promotion.is_trial { standby.check_no_log_backup().await } else { Ok(()) }
+}

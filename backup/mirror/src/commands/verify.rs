@@ -1,0 +1,302 @@
+//! `verify`: compares every key and value of the two clusters at the frontier, while the mirror runs.
+//!
+//! An import, a range delete or a raw write to TiKV changes what a read of the past finds. A difference therefore counts
+//! only if it is still the same once the frontier has passed the moment at which it was found.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use backup::{Progress, Unit};
+use base::Instant;
+use bytes::Bytes;
+use client::KeyRange;
+use pd_client::MirrorRecord;
+
+use super::wait;
+use crate::roles::tikv_guards::{schema_version, suspend_imports};
+use crate::rows::{Mismatch, Query, expiry_margin, mismatches};
+use crate::run::RateLimit;
+use crate::side::Lanes;
+use crate::{Command, Error, Options, Pair, Result, Side, State, keys};
+
+/// The differences that a comparison names.
+const EXAMPLES_MAX: usize = 20;
+/// The differences of one page that are remembered for the second look.
+const FINGERPRINTS_MAX: usize = 256;
+/// The time of one pass, after which its suspects get their second look. That bounds their memory.
+const PASS_TIME: Duration = Duration::from_secs(60);
+/// How old the frontier that pages are read at may get. GC follows it.
+const RECORD_AGE_MAX: Duration = Duration::from_secs(1);
+/// How long the comparison waits for a mirror that stands still. A repair of a large range may take that long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const FIRST_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A raw value on TiKV expires up to this much later than its original.
+const EXPIRY_DELAY: Duration = Duration::from_secs(2);
+/// The most gaps that one repair records. More ranges are joined with their neighbours.
+const REPAIRS_MAX: usize = 1024;
+
+/// The settings of a comparison.
+#[derive(Clone, Debug, Default)]
+pub struct VerifyOptions {
+    /// Has the running mirror reconcile the ranges that differ.
+    pub repairs: bool,
+    /// For a switch with TiKV: how long the result stays valid, during which TiKV refuses imports.
+    pub valid_for: Option<Duration>,
+}
+
+/// A key that differs.
+#[derive(Clone, Debug)]
+pub struct Difference {
+    /// The key, with its keyspace's prefix.
+    pub key: Bytes,
+    /// Whether the primary has it.
+    pub is_in_source: bool,
+    /// Whether the standby has it.
+    pub is_in_target: bool,
+}
+
+/// The result of a comparison.
+#[derive(Clone, Debug, Default)]
+pub struct Comparison {
+    /// The frontier at its start. Each range was compared at this timestamp or a later one.
+    pub frontier: u64,
+    /// The primary's keys.
+    pub keys: u64,
+    /// The size of their keys and values.
+    pub bytes: u64,
+    /// The keys that differ, after any repair.
+    pub differing: u64,
+    /// The keys that differed before it.
+    pub repaired: u64,
+    /// Some of the keys that differ, or did.
+    pub examples: Vec<Difference>,
+}
+
+/// A range in which keys differ.
+#[derive(Default)]
+struct Suspect {
+    range: Option<KeyRange>,
+    keys: u64,
+    fingerprints: BTreeSet<u64>,
+    examples: Vec<Difference>,
+}
+
+impl Suspect {
+    fn add(&mut self, Mismatch { key, source, target }: Mismatch<'_>) {
+        let single = KeyRange::new(key, &[&key[..], &[0]].concat());
+        self.range = Some(self.range.as_ref().map_or(single.clone(), |range| range.hull(&single)));
+        self.keys += 1;
+        if self.fingerprints.len() < FINGERPRINTS_MAX {
+            let values = [source, target].map(|row| row.map_or(0, |row| base::hash::fold_bytes(1, &row.value)));
+            self.fingerprints.insert(values.into_iter().fold(base::hash::fold_bytes(0, key), base::hash::fold));
+        }
+        if self.examples.len() < EXAMPLES_MAX {
+            self.examples.push(Difference {
+                key: single.start,
+                is_in_source: source.is_some(),
+                is_in_target: target.is_some(),
+            });
+        }
+    }
+}
+
+/// Compares the primary and the standby, which may be in either order.
+pub fn verify<'a>(
+    sides: [&'a Side; 2],
+    (options, verify): (&'a Options, &'a VerifyOptions),
+    progress: &'a dyn Progress,
+) -> Command<'a, Comparison> {
+    Box::pin(async move {
+        let pair = Pair::read(sides).await?;
+        let State::Mirroring(primary) = pair.state else { return Err(pair.refusal()) };
+        pair.check_api()?;
+        let (source, target, record) = (sides[primary], sides[1 - primary], pair.records[1 - primary].clone());
+        if record.frontier == 0 || !record.pending.is_empty() {
+            return Err(Error::Refused(format!("{target} has no complete copy yet; see `basalt mirror status`")));
+        }
+        let (rate, record) = (RateLimit::new(options.bytes_per_second), RefCell::new((record, executor::now())));
+        Verifier { source, target, options, verify, progress, rate, record, read: Cell::default() }.run().await
+    })
+}
+
+struct Verifier<'a> {
+    source: &'a Side,
+    target: &'a Side,
+    options: &'a Options,
+    verify: &'a VerifyOptions,
+    progress: &'a dyn Progress,
+    rate: RateLimit,
+    /// The standby's record, and when it was read.
+    record: RefCell<(MirrorRecord, Instant)>,
+    /// The source's keys and bytes.
+    read: Cell<(u64, u64)>,
+}
+
+impl Verifier<'_> {
+    async fn run(&self) -> Result<Comparison> {
+        let (source, mut schema) = (self.source, String::new());
+        let mut valid_until = self.guard().await?;
+        if valid_until > 0 {
+            schema = schema_version(source).await?;
+        }
+        // A TiKV has no timestamp of the frontier before the first checkpoint.
+        if valid_until > 0 || self.target.is_tikv {
+            self.catch_up(FIRST_STALL_TIMEOUT).await?;
+        }
+        let mut result = Comparison { frontier: self.record.borrow().0.frontier, ..Comparison::default() };
+        let regions = source.count_regions(&KeyRange::default()).await.map_err(|error| source.error(error))?;
+        self.progress.start("comparing", regions, Unit::Regions);
+        let mut rest = keys::parts(source.api, false);
+        while !rest.is_empty() {
+            let suspects;
+            (rest, suspects) = self.pass(rest, Some(executor::now() + PASS_TIME), || self.progress.advance(1)).await?;
+            let before = self.read.get();
+            Box::pin(self.settle(suspects, &mut result)).await?;
+            self.read.set(before);
+            if valid_until > 0 && valid_until < executor::unix_time().seconds() {
+                return Err(Error::Refused("the suspension of imports has ended too early; raise --valid-for".into()));
+            }
+            valid_until = self.guard().await?;
+        }
+        (result.keys, result.bytes) = self.read.get();
+        let verified_at = if result.differing == 0 { result.frontier } else { 0 };
+        let change = |record: MirrorRecord| match valid_until {
+            // The last comparison for a switch stays valid.
+            0 if verified_at > 0 && record.verified_at > 0 => MirrorRecord { verified_at, ..record },
+            _ => MirrorRecord { verified_at, verified_schema: schema.clone(), verified_until_s: valid_until, ..record },
+        };
+        loop {
+            match self.target.update(&self.refresh(0, Duration::ZERO).await?, &change).await {
+                Err(Error::Superseded) => {}
+                outcome => return outcome.map(|_| result),
+            }
+        }
+    }
+
+    /// Suspends TiKV's imports, if the comparison is for a switch. Returns the Unix time up to which they are, or 0.
+    async fn guard(&self) -> Result<u64> {
+        let tikv = [self.source, self.target].into_iter().find(|side| side.is_tikv);
+        let Some((tikv, duration)) = tikv.zip(self.verify.valid_for) else { return Ok(0) };
+        let until = executor::unix_time().seconds() + duration.as_secs();
+        suspend_imports(tikv, duration).await.map(|()| until)
+    }
+
+    /// Reads the standby's record once its frontier is at `ts`.
+    async fn refresh(&self, ts: u64, timeout: Duration) -> Result<MirrorRecord> {
+        let epoch = self.record.borrow().0.epoch;
+        let record = wait::frontier(self.target, epoch, ts, timeout).await?;
+        self.record.replace((record.clone(), executor::now()));
+        Ok(record)
+    }
+
+    async fn catch_up(&self, timeout: Duration) -> Result<()> {
+        self.refresh(self.source.timestamp().await?, timeout).await.map(drop)
+    }
+
+    /// Looks at the suspects again, and repairs those that differ if that was asked for.
+    async fn settle(&self, suspects: Vec<Suspect>, result: &mut Comparison) -> Result<()> {
+        let mut differing = self.confirm(suspects).await?;
+        let keys_of = |suspects: &[Suspect]| suspects.iter().map(|suspect| suspect.keys).sum::<u64>();
+        result.examples.extend(differing.iter().flat_map(|suspect| &suspect.examples).take(EXAMPLES_MAX).cloned());
+        result.examples.truncate(EXAMPLES_MAX);
+        if self.verify.repairs && !differing.is_empty() {
+            let (source, ranges, before) = (self.source, ranges_of(&differing), keys_of(&differing));
+            for range in keys::coarsen(&ranges, REPAIRS_MAX) {
+                let (name, range) = (
+                    format!("repair-{:016x}", executor::with_rng(base::Prng::next_u64)),
+                    keys::to_stored(range.encode()),
+                );
+                source
+                    .retry("record a gap", async || Ok(source.pd.put_mirror_gap(&name, range.clone(), true).await?))
+                    .await?;
+            }
+            self.catch_up(STALL_TIMEOUT).await?;
+            differing = self.confirm(self.pass(ranges, None, || {}).await?.1).await?;
+            result.repaired += before.saturating_sub(keys_of(&differing));
+        }
+        result.differing += keys_of(&differing);
+        Ok(())
+    }
+
+    /// Returns the ranges that have one of the same differences after the frontier has passed the present.
+    async fn confirm(&self, suspects: Vec<Suspect>) -> Result<Vec<Suspect>> {
+        if suspects.is_empty() {
+            return Ok(suspects);
+        }
+        if self.target.is_tikv {
+            executor::sleep(EXPIRY_DELAY).await;
+        }
+        self.catch_up(FIRST_STALL_TIMEOUT).await?;
+        let known: BTreeSet<u64> = suspects.iter().flat_map(|suspect| &suspect.fingerprints).copied().collect();
+        let (_, mut again) = self.pass(ranges_of(&suspects), None, || {}).await?;
+        // What changes the past of a TiKV's transactional keys is missing from its feed too, so any difference there counts.
+        let is_certain = |range: &KeyRange| self.source.is_tikv && !self.source.is_raw(&range.start);
+        again.retain(|suspect| {
+            suspect.range.as_ref().is_some_and(is_certain) || !suspect.fingerprints.is_disjoint(&known)
+        });
+        Ok(again)
+    }
+
+    /// Compares `ranges`, or as much of them as it can `until` then. Returns the rest, and the suspects.
+    async fn pass(
+        &self,
+        ranges: Vec<KeyRange>,
+        until: Option<Instant>,
+        on_region: impl Fn(),
+    ) -> Result<(Vec<KeyRange>, Vec<Suspect>)> {
+        let (suspects, lanes) = (RefCell::new(Vec::new()), Lanes { count: self.options.concurrency, until });
+        let step = async |range: KeyRange| {
+            let (covered, suspect) = Box::pin(self.compare_page(&range)).await?;
+            suspects.borrow_mut().extend(Some(suspect).filter(|suspect| suspect.keys > 0));
+            Ok(range.after(&covered))
+        };
+        let ranges = keys::cut(&ranges, &keys::parts(self.source.api, false));
+        Ok((self.source.in_lanes(ranges, lanes, step, on_region).await?, suspects.take()))
+    }
+
+    /// Compares the first keys of a range, and returns them.
+    async fn compare_page(&self, range: &KeyRange) -> Result<(KeyRange, Suspect)> {
+        let (source, target, bytes) = (self.source, self.target, self.options.page_bytes);
+        let (mut record, read_at) = self.record.borrow().clone();
+        if executor::now().since(read_at) > RECORD_AGE_MAX {
+            record = self.refresh(1, FIRST_STALL_TIMEOUT).await?;
+        }
+        let (is_basalt, expiry) = (!source.is_tikv && !target.is_tikv, expiry_margin());
+        if is_basalt {
+            let query = Query { ts: record.frontier, bytes, hash_expiry: Some(expiry) };
+            let page = source.read(range, query).await?;
+            if target.has_hash(&page, query).await? {
+                self.count(page.keys, page.bytes).await;
+                return Ok((page.range, Suspect::default()));
+            }
+        }
+        let (covered, rows) = source.read_values(range, Query::rows(record.frontier, bytes)).await?;
+        self.count(rows.len() as u64, rows.iter().map(|row| (row.key.len() + row.value.len()) as u64).sum()).await;
+        let query = Query::rows(if target.is_tikv { record.own_ts } else { record.frontier }, bytes);
+        let (mut rest, mut rows, mut suspect) = (Some(covered.clone()), &rows[..], Suspect::default());
+        while let Some(range) = rest {
+            let (part, present) = target.read_values(&range, query).await?;
+            let inside;
+            (inside, rows) = rows.split_at(rows.partition_point(|row| part.end.is_empty() || row.key < part.end));
+            let is_expiring = |found: &Mismatch<'_>| {
+                let expires = |row: &proto::cdcpb::event::Row| (1..=expiry).contains(&row.expire_ts_unix_secs);
+                found.source.is_none_or(expires) && found.target.is_none_or(expires)
+            };
+            mismatches(inside, &present, is_basalt)
+                .filter(|found| !is_expiring(found))
+                .for_each(|found| suspect.add(found));
+            rest = range.after(&part);
+        }
+        Ok((covered, suspect))
+    }
+
+    async fn count(&self, keys: u64, bytes: u64) {
+        self.read.update(|before| (before.0 + keys, before.1 + bytes));
+        self.rate.charge(bytes).await;
+    }
+}
+
+fn ranges_of(suspects: &[Suspect]) -> Vec<KeyRange> {
+    keys::union(suspects.iter().filter_map(|suspect| suspect.range.clone()))
+}

@@ -1,0 +1,74 @@
+//! The ranges that a mirror covers, and sets of ranges.
+
+use client::KeyRange;
+use pd_client::StoredRange;
+use proto::kvrpcpb::ApiVersion;
+
+/// Under API V2 the raw keys. Under V1, TiKV's feed takes these for raw keys too, and drops their rows.
+pub(crate) fn r_keys() -> KeyRange {
+    KeyRange::new(b"r", b"s")
+}
+
+/// Returns ranges with all keys of a cluster. Each is either raw or transactional, and valid in one request.
+pub(crate) fn parts(api: ApiVersion, splits_at_r: bool) -> Vec<KeyRange> {
+    match api {
+        ApiVersion::V2 => b"mrtx".iter().map(|mode| KeyRange::new(&[*mode], &[mode + 1])).collect(),
+        _ if splits_at_r => vec![KeyRange::new(b"", b"r"), r_keys(), KeyRange::new(b"s", b"")],
+        _ => vec![KeyRange::default()],
+    }
+}
+
+/// Returns the pieces of `ranges` within each of `parts`. Both must be in order.
+pub(crate) fn cut(ranges: &[KeyRange], parts: &[KeyRange]) -> Vec<KeyRange> {
+    ranges.iter().flat_map(|range| parts.iter().filter_map(|part| part.intersect(range))).collect()
+}
+
+/// Returns the fewest ranges with the same keys, in order.
+pub(crate) fn union(ranges: impl IntoIterator<Item = KeyRange>) -> Vec<KeyRange> {
+    let mut ranges: Vec<KeyRange> = ranges.into_iter().filter(|range| !range.is_empty()).collect();
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
+    ranges.dedup_by(|next, range| {
+        let touches = range.end.is_empty() || next.start <= range.end;
+        if touches {
+            *range = range.hull(next);
+        }
+        touches
+    });
+    ranges
+}
+
+/// Returns at most `count` ranges that cover the ordered `ranges`.
+pub(crate) fn coarsen(ranges: &[KeyRange], count: usize) -> Vec<KeyRange> {
+    ranges.chunks(ranges.len().div_ceil(count).max(1)).map(|some| some[0].hull(&some[some.len() - 1])).collect()
+}
+
+pub(crate) fn to_stored(KeyRange { start, end }: KeyRange) -> StoredRange {
+    StoredRange { start, end }
+}
+
+pub(crate) fn from_stored(StoredRange { start, end }: &StoredRange) -> KeyRange {
+    KeyRange { start: start.clone(), end: end.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_union_keeps_the_keys_and_coarsening_loses_none() {
+        let (mut prng, key) = (base::Prng::new(1), |length: u64| vec![1; length as usize]);
+        let has = |ranges: &[KeyRange], at| {
+            ranges.iter().any(|range| base::keys::contains(&range.start, &range.end, &key(at)))
+        };
+        for _ in 0..500 {
+            let ranges: Vec<_> = (0..6).map(|_| KeyRange::new(&key(prng.below(30)), &key(prng.below(30)))).collect();
+            let joined = union(ranges.clone());
+            let coarse = coarsen(&joined, 2);
+            assert!(joined.windows(2).all(|pair| pair[0].end < pair[1].start) && coarse.len() <= 2);
+            for at in 0..31 {
+                assert_eq!(has(&joined, at), has(&ranges, at));
+                assert!(has(&coarse, at) >= has(&ranges, at));
+            }
+        }
+    }
+}

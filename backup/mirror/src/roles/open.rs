@@ -1,0 +1,57 @@
+//! The last step of a switch: the standby becomes the primary.
+
+use std::time::Duration;
+
+use futures_util::future::{join, try_join};
+use pd_client::{MirrorRecord, MirrorRole};
+use serde_json::json;
+
+use super::tikv_guards::suspend_imports;
+use crate::{Result, Side};
+
+/// How long the stores get to learn of their new role. One that does not respond polls for it.
+const PUSH_TIMEOUT: Duration = Duration::from_millis(500);
+/// A TiKV renews its cached timestamps for raw writes within this time.
+const TIKV_RENEWAL: Duration = Duration::from_secs(1);
+
+/// Opens `standby`, whose record is `seen`, after the demotion of `former`. Returns the new record.
+pub(crate) async fn open(
+    (former, demoted): (&Side, &MirrorRecord),
+    (standby, seen): (&Side, &MirrorRecord),
+) -> Result<MirrorRecord> {
+    // The former primary's reads must end first. The new one then commits above all of them.
+    let used = former.announce(demoted).await?;
+    let (theirs, ours) = try_join(former.timestamp(), standby.timestamp()).await?;
+    let opened_at =
+        [used, theirs, ours, seen.checkpoint, seen.last_commit].into_iter().fold(demoted.frontier, u64::max);
+    if standby.is_tikv {
+        prepare_tikv(standby, opened_at).await?;
+    }
+    let opened = standby
+        .update(seen, |record| MirrorRecord {
+            epoch: demoted.epoch,
+            opened_at,
+            promoted_at: demoted.frontier,
+            frontier: demoted.frontier,
+            checkpoint: demoted.frontier,
+            awaits_stores: false,
+            ..record.with_role(MirrorRole::Primary)
+        })
+        .await?;
+    // The hold of the standby is still in force, and the next `run` renews it.
+    let held_at = if standby.is_tikv { opened_at } else { demoted.frontier };
+    drop(join(standby.reload_all(&opened, PUSH_TIMEOUT), standby.hold_gc(held_at, opened.gc_hold_s)).await);
+    Ok(opened)
+}
+
+/// Makes a TiKV ready for clients whose last timestamp was `ts`.
+pub(super) async fn prepare_tikv(side: &Side, ts: u64) -> Result<()> {
+    let body = json!({ "tso": ts.to_string(), "force-use-larger": true });
+    if side.timestamp().await? < ts {
+        side.retry("raise the timestamps", async || side.call_pd("POST", "/pd/api/v1/admin/reset-ts", &body).await)
+            .await?;
+    }
+    suspend_imports(side, Duration::ZERO).await?;
+    executor::sleep(TIKV_RENEWAL).await;
+    Ok(())
+}

@@ -1,0 +1,109 @@
+//! `basalt mirror run`: finishes what other commands have left, and mirrors the primary to the standby, whichever they are.
+
+mod chores;
+mod claim;
+mod copy;
+mod follower;
+mod frontier;
+mod publisher;
+mod reconcile;
+mod session;
+
+use std::time::Duration;
+
+use backup::Progress;
+use client::Backoff;
+use pd_client::MirrorRecord;
+
+use crate::roles::{finish_rewinding, open};
+use crate::{Command, Error, Options, Pair, Result, Side, State};
+pub(crate) use reconcile::RateLimit;
+use session::Session;
+
+/// The pause while there is nothing to do, as during a trial.
+const IDLE_PAUSE: Duration = Duration::from_millis(250);
+/// A session that has lasted this long resets the backoff.
+const HEALTHY_TIME: Duration = Duration::from_secs(10);
+
+/// Runs until the mirror is stopped. It outlasts all failures of the clusters.
+///
+/// # Errors
+/// If at first the two clusters have no mirror, or cannot be read.
+pub fn run<'a>(sides: [&'a Side; 2], options: &'a Options, progress: &'a dyn Progress) -> Command<'a, ()> {
+    Box::pin(async move {
+        let pair = Pair::read(sides).await?;
+        if matches!(pair.state, State::Absent | State::Foreign(_) | State::OneSided(_)) {
+            return Err(pair.refusal());
+        }
+        pair.check_api()?;
+        let runner = Runner { id: executor::with_rng(base::Prng::next_u64).max(1), options, progress };
+        let (mut backoff, mut reported) = (Backoff::default(), String::new());
+        loop {
+            let started = executor::now();
+            let outcome = Box::pin(runner.step(sides)).await;
+            if executor::now().since(started) > HEALTHY_TIME {
+                (backoff, reported) = Default::default();
+            }
+            let message = match outcome {
+                Ok(Step::Stopped) => return Ok(()),
+                Ok(Step::Done) | Err(Error::Superseded) => continue,
+                Ok(Step::Waiting(reason)) => {
+                    executor::sleep(IDLE_PAUSE).await;
+                    format!("waiting: {reason}")
+                }
+                Err(error) => {
+                    backoff.wait().await;
+                    format!("warning: {error}; retrying")
+                }
+            };
+            if message != reported {
+                progress.note(&message);
+                reported = message;
+            }
+        }
+    })
+}
+
+enum Step {
+    Done,
+    Waiting(String),
+    Stopped,
+}
+
+struct Runner<'a> {
+    id: u64,
+    options: &'a Options,
+    progress: &'a dyn Progress,
+}
+
+impl Runner<'_> {
+    async fn step(&self, sides: [&Side; 2]) -> Result<Step> {
+        let pair = Pair::read(sides).await?;
+        let of = |side: usize| (pair.sides[side], &pair.records[side]);
+        match pair.state {
+            State::Absent | State::Foreign(_) => return Ok(Step::Stopped),
+            State::Opening(side) => drop(open(of(1 - side), of(side)).await?),
+            State::Rewinding(side) | State::Promoting(side) => {
+                Box::pin(finish_rewinding(of(side).0, of(side).1, Some(of(1 - side)), self.progress)).await?;
+            }
+            State::Mirroring(primary) => return Box::pin(self.mirror(of(primary), of(1 - primary))).await,
+            _ => return Ok(Step::Waiting(pair.describe())),
+        }
+        Ok(Step::Done)
+    }
+
+    async fn mirror(&self, primary: (&Side, &MirrorRecord), (target, seen): (&Side, &MirrorRecord)) -> Result<Step> {
+        let Some(claimed) = claim::claim(target, seen, self.id).await? else {
+            return Ok(Step::Waiting(
+                "another process runs this mirror; this one takes over when that one ends".into(),
+            ));
+        };
+        let session = Session::new(primary, (target, claimed), self.options, self.progress);
+        let Err(error) = session.run().await;
+        // A change of the roles makes requests fail in many ways.
+        if matches!(error, Error::Superseded) || session.report(&error).await {
+            return Err(Error::Superseded);
+        }
+        Err(error)
+    }
+}

@@ -1,0 +1,136 @@
+//! What a finished command prints. The names of the JSON fields are a stable format.
+
+use std::io::Write as _;
+
+use anyhow::{Context as _, Result, bail};
+use backup::Moment;
+use indicatif::HumanBytes;
+use mirror::{Comparison, Difference, Rewound, Side, Switched};
+use pd_client::{MirrorRecord, MirrorRole};
+use serde_json::{Value, json};
+
+use crate::ctl::escape;
+
+pub(super) struct Report {
+    text: String,
+    json: Value,
+    /// The error that follows the output.
+    pub(super) failure: Option<String>,
+}
+
+impl Report {
+    pub(super) fn new(text: impl Into<String>, json: Value) -> Report {
+        Report { text: text.into(), json, failure: None }
+    }
+
+    pub(super) fn print(self, as_json: bool) -> Result<()> {
+        let text = if as_json { self.json.to_string() } else { escape::lines(&self.text) };
+        writeln!(std::io::stdout(), "{text}").context("the command has finished, but failed to print its result")?;
+        match self.failure {
+            Some(failure) => bail!(failure),
+            None => Ok(()),
+        }
+    }
+}
+
+pub(super) fn started([from, to]: [&Side; 2], is_new: bool) -> Report {
+    let verb = if is_new { "now" } else { "already" };
+    let text = format!("{to} is {verb} the standby of {from}; keep `basalt mirror run` running to fill it");
+    Report::new(text, json!({ "started": is_new }))
+}
+
+pub(super) fn compared(result: &Comparison, has_repaired: bool) -> Report {
+    let Comparison { frontier, keys, bytes, differing, repaired, examples } = result;
+    let kind = |found: &Difference| match (found.is_in_source, found.is_in_target) {
+        (true, true) => "different",
+        (true, false) => "missing",
+        (false, _) => "extra",
+    };
+    let mut text = format!("compared {keys} keys ({}) as of {} or later", HumanBytes(*bytes), Moment(*frontier));
+    text += &format!("\n  differing  {differing}");
+    if has_repaired {
+        text += &format!("\n  repaired   {repaired}");
+    }
+    text.extend(examples.iter().map(|found| format!("\n  {:10} {}", kind(found), escape::key(&found.key))));
+    let examples: Vec<_> =
+        examples.iter().map(|found| json!({ "key": hex::encode(&found.key), "kind": kind(found) })).collect();
+    let json = json!({
+        "frontier": frontier, "keys": keys, "bytes": bytes, "differing": differing, "repaired": repaired, "examples": examples,
+    });
+    let remedy =
+        if has_repaired { "something keeps changing them past the mirror" } else { "add --repair to correct them" };
+    let failure = (*differing > 0).then(|| format!("{differing} keys differ on the standby; {remedy}"));
+    Report { failure, ..Report::new(text, json) }
+}
+
+pub(super) fn switched([from, to]: [&Side; 2], Switched { frontier, pause }: &Switched) -> Report {
+    let mut text = format!("{to} is the primary, and has every commit of {from}; connect the clients to it");
+    text += &format!("\n  switched at  {}", Moment(*frontier));
+    text.extend(pause.map(|pause| format!("\n  pause        {:.2} s", pause.as_secs_f64())));
+    Report::new(text, json!({ "frontier": frontier, "pause_seconds": pause.map(|pause| pause.as_secs_f64()) }))
+}
+
+pub(super) fn promoted(side: &Side, peer: &str, is_trial: bool, rewound: &Rewound) -> Report {
+    let (role, moment) = (if is_trial { "is in a trial" } else { "is the primary" }, Moment(rewound.frontier));
+    let rest = if is_trial {
+        format!("its own writes last until `basalt mirror rewind --from {peer} --to {side}`")
+    } else {
+        format!("later commits of {peer} are missing; keep the clients away from that cluster")
+    };
+    let text =
+        format!("{side} {role}, and has the commits up to {moment}\n{rest}{}", changed_ranges(rewound, "may differ"));
+    Report::new(text, rewound_json(rewound))
+}
+
+pub(super) fn rewound([from, to]: [&Side; 2], rewound: Option<&Rewound>, exported: Option<u64>) -> Report {
+    let Some(rewound) = rewound else {
+        return Report::new(format!("{to} is already the standby of {from}"), json!({ "rewound": false }));
+    };
+    let mut text = format!("{to} is the standby of {from} again; `basalt mirror run` brings it up to date");
+    text += &match rewound.frontier {
+        0 => "\n  it could not be rewound, so all its data is compared".into(),
+        frontier => {
+            format!("\n  rewound to  {}\n  removed     {} versions and locks", Moment(frontier), rewound.removed)
+        }
+    };
+    text.extend(exported.map(|lines| format!("\n  exported    {lines} changes")));
+    let mut json = rewound_json(rewound);
+    (json["rewound"], json["exported"]) = (true.into(), exported.into());
+    Report::new(text + &changed_ranges(rewound, "to compare"), json)
+}
+
+/// Takes each cluster with its earlier record, and what became of a standby.
+pub(super) fn stopped(sides: &[(&Side, &MirrorRecord, Option<Rewound>)]) -> Report {
+    let line = |(side, record, rewound): &(&Side, &MirrorRecord, Option<Rewound>)| match rewound {
+        _ if record.role == MirrorRole::Independent => format!("{side} is in no mirror"),
+        Some(Rewound { frontier: 0, .. }) => {
+            format!("{side} accepts writes; its copy is INCOMPLETE, and of no single moment")
+        }
+        Some(rewound) => {
+            let (moment, ranges) = (Moment(rewound.frontier), changed_ranges(rewound, "may differ"));
+            format!("{side} accepts writes, and has the commits up to {moment}{ranges}")
+        }
+        None => format!("{side} has left the mirror"),
+    };
+    let mut lines: Vec<String> = sides.iter().map(line).collect();
+    if let [(_, record, _)] = sides
+        && record.role != MirrorRole::Independent
+    {
+        lines.push(format!("{0} keeps its role until `basalt mirror stop --to {0}`", record.peer.endpoints));
+    }
+    let cluster = |(side, _, rewound): &(&Side, _, Option<Rewound>)| json!({ "pd": side.to_string(), "frontier": rewound.as_ref().map(|rewound| rewound.frontier) });
+    Report::new(lines.join("\n"), json!({ "clusters": sides.iter().map(cluster).collect::<Vec<_>>() }))
+}
+
+/// Lists the ranges that imports and range deletes have changed after the frontier.
+fn changed_ranges(rewound: &Rewound, label: &str) -> String {
+    let line = |range: &client::KeyRange| {
+        format!("\n  {label}  [\"{}\", \"{}\")", escape::key(&range.start), escape::key(&range.end))
+    };
+    rewound.changed.iter().map(line).collect()
+}
+
+fn rewound_json(rewound: &Rewound) -> Value {
+    let ranges: Vec<_> = rewound.changed.iter().map(|range| [&range.start, &range.end].map(hex::encode)).collect();
+    json!({ "frontier": rewound.frontier, "removed": rewound.removed, "changed_ranges": ranges })
+}
