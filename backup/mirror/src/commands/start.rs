@@ -109,6 +109,10 @@ async fn check([source, target]: [&Side; 2], stopped_stores: &[u64]) -> Result<(
         })
         .await?;
     }
+    // A standby refuses this search, so it cannot be repeated later.
+    if target.api == ApiVersion::V1 && target.has_raw_v1_keys().await.map_err(|error| target.error(error))? {
+        return Err(has_data(target));
+    }
     check_empty(target).await?;
     target.check_no_log_backup().await?;
     pd_state::check_keyspaces(source, target).await?;
@@ -139,17 +143,17 @@ async fn check_release(side: &Side) -> Result<()> {
     Ok(())
 }
 
+fn has_data(target: &Side) -> Error {
+    Error::Refused(format!("{target} has data; a standby must start empty, so use a new cluster"))
+}
+
 /// Fails if the target has a key. Returns whether it has no deleted ones either, which could hide copied versions.
 async fn check_empty(target: &Side) -> Result<bool> {
-    let has_data = || Error::Refused(format!("{target} has data; a standby must start empty, so use a new cluster"));
-    if target.api == ApiVersion::V1 && target.has_raw_v1_keys().await.map_err(|error| target.error(error))? {
-        return Err(has_data());
-    }
     let (ts, has_versions) = (if target.is_tikv { target.timestamp().await? } else { u64::MAX - 1 }, Cell::new(false));
     let step = async |range: KeyRange| {
         let page = target.read(&range, Query::rows(ts, PAGE_BYTES)).await?;
         has_versions.set(has_versions.get() || page.versions > 0);
-        if page.keys > 0 { Err(has_data()) } else { Ok(range.after(&page.range)) }
+        if page.keys > 0 { Err(has_data(target)) } else { Ok(range.after(&page.range)) }
     };
     target.in_lanes(keys::parts(target.api, false), Lanes { count: REGIONS_AT_ONCE, until: None }, step, || {}).await?;
     Ok(!has_versions.get())
