@@ -32,6 +32,9 @@ pub(super) async fn run([mut from, to]: [Address; 2], args: &PromoteArgs, displa
     }
     let promotion = Promotion { is_trial: args.trial, is_forced: args.force, stopped_stores: args.stopped.ids.clone() };
     let rewound = mirror::promote(&standby, &promotion, display).await?;
+    if record.is_primary() {
+        return Ok(report::promoted_before(&standby, &rewound));
+    }
     Ok(report::promoted(&standby, &record.peer.endpoints, args.trial, &rewound))
 }
 

@@ -82,6 +82,12 @@ pub(super) fn promoted(side: &Side, peer: &str, is_trial: bool, rewound: &Rewoun
     Report::new(text, rewound_json(rewound))
 }
 
+pub(super) fn promoted_before(side: &Side, rewound: &Rewound) -> Report {
+    let text =
+        format!("{side} is already the primary; it took over with the commits up to {}", Moment(rewound.frontier));
+    Report::new(text, rewound_json(rewound))
+}
+
 pub(super) fn rewound([from, to]: [&Side; 2], rewound: Option<&Rewound>, exported: Option<u64>) -> Report {
     let Some(rewound) = rewound else {
         return Report::new(format!("{to} is already the standby of {from}"), json!({ "rewound": false }));

@@ -121,6 +121,10 @@ impl<'a> Pair<'a> {
                 let (own, peer) = (self.sides[side], &self.records[side].peer.endpoints);
                 format!("{own} is in a mirror with another cluster, at {peer}; end that with `basalt mirror stop`")
             }
+            State::OneSided(side) if self.records[side].role != MirrorRole::Rewinding => {
+                let own = self.sides[side];
+                format!("only {own} still has a role in the mirror; end it with `basalt mirror stop --to {own}`")
+            }
             State::OneSided(side) => {
                 let own = self.sides[side];
                 format!("only {own} has a role in the mirror; repeat `basalt mirror start` or `basalt mirror stop`")

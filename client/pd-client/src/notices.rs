@@ -6,8 +6,10 @@ use proto::mvccpb::KeyValue;
 use serde::{Deserialize, Serialize};
 
 use crate::etcd::change;
-use crate::{LogTask, MirrorRecord, PdClient, PdClientError};
+use crate::{LogTask, MirrorRecord, MirrorRole, PdClient, PdClientError};
 
+/// The lag from which a mirror counts as a problem.
+const MIRROR_LAG_MAX: Duration = Duration::from_secs(60);
 const PREFIX: &str = "/basalt/notices/";
 
 /// Something that an administrator should know.
@@ -55,6 +57,35 @@ impl Notice {
         let of_mirror =
             record.and_then(|pair| MirrorRecord::decode(&pair.value).ok()).map(|record| record.notices(now_ms));
         of_task.into_iter().chain(of_mirror).chain(current.map(|posting| posting.notices)).flatten().collect()
+    }
+}
+
+impl MirrorRecord {
+    /// Returns what an administrator should know.
+    pub fn notices(&self, now_ms: u64) -> Vec<Notice> {
+        let (role, peer, lag) = (self.role, &self.peer.endpoints, self.lag(now_ms).unwrap_or_default());
+        let (mut notices, seconds) = (Vec::new(), lag.as_secs());
+        if role == MirrorRole::Trial {
+            let text = format!("a trial has run for {seconds} s; its writes are lost at `basalt mirror rewind`");
+            return vec![Notice::warning("mirror-trial", text)];
+        } else if self.is_peer_in_trial {
+            notices.push(Notice::warning(
+                "mirror-trial",
+                format!("{peer} is in a trial, and gets no changes until it ends"),
+            ));
+        } else if role == MirrorRole::Fenced {
+            let text = format!("the cluster accepts no writes while its mirror switches to {peer}");
+            notices.push(Notice::warning("mirror-fenced", text));
+        } else if role != MirrorRole::Independent && self.frontier == 0 {
+            let text = format!("this {role}'s mirror with {peer} has no complete copy yet");
+            notices.push(Notice::warning("mirror-copying", text));
+        }
+        if lag >= MIRROR_LAG_MAX {
+            let cause = if self.obstacle.is_empty() { "see `basalt mirror status`" } else { &self.obstacle };
+            let text = format!("this {role}'s mirror with {peer} is {seconds} s behind: {cause}");
+            notices.push(Notice::problem("mirror-lags", text));
+        }
+        notices
     }
 }
 

@@ -23,7 +23,7 @@ pub fn promote<'a>(standby: &'a Side, promotion: &'a Promotion, progress: &'a dy
         let wanted = if promotion.is_trial { MirrorRole::Trial } else { MirrorRole::Primary };
         loop {
             let seen = standby.record().await?;
-            if seen.role == wanted {
+            if seen.role == wanted && (promotion.is_trial || seen.epoch > 0) {
                 return Ok(Rewound::at(if promotion.is_trial { seen.frontier } else { seen.promoted_at }));
             }
             let attempt = async {

@@ -144,6 +144,9 @@ pub fn rewind<'a>(
             };
             side.update(seen, change).await?
         };
+        if primary.is_peer_in_trial {
+            sides[0].update(primary, |record| MirrorRecord { is_peer_in_trial: false, ..record }).await?;
+        }
         match Box::pin(finish_rewinding(side, &rewinding, Some((sides[0], primary)), progress)).await {
             // `run` finishes it too.
             Err(_) if Pair::read(sides).await?.state == State::Mirroring(0) => Ok(Some(Rewound::at(frontier))),

@@ -48,7 +48,7 @@ pub(super) async fn hold(side: &Side, record: &MirrorRecord, ts: u64, now: u64) 
 pub(super) async fn hold_gc(session: &Session<'_>) -> Result<Infallible> {
     let (source, target, mut held) = (session.source, session.writer.side, (0, 0));
     loop {
-        let (record, primary, now) = (session.record(), session.primary.borrow().clone(), source.timestamp().await?);
+        let (now, record, primary) = (source.timestamp().await?, session.record(), session.primary.borrow().clone());
         if record.checkpoint != held.0 {
             hold(source, &record, record.checkpoint, now).await?;
         }
@@ -61,6 +61,7 @@ pub(super) async fn hold_gc(session: &Session<'_>) -> Result<Infallible> {
             frontier: *frontier,
             checkpoint: *checkpoint,
             obstacle: obstacle.clone(),
+            is_peer_in_trial: false,
             ..primary
         };
         // A switch needs the record for itself.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use backup::Progress;
 use client::Backoff;
-use pd_client::MirrorRecord;
+use pd_client::{MirrorRecord, MirrorRole};
 
 use crate::roles::{finish_rewinding, open};
 use crate::{Command, Error, Options, Pair, Result, Side, State};
@@ -87,6 +87,10 @@ impl Runner<'_> {
                 Box::pin(finish_rewinding(of(side).0, of(side).1, Some(of(1 - side)), self.progress)).await?;
             }
             State::Mirroring(primary) => return Box::pin(self.mirror(of(primary), of(1 - primary))).await,
+            State::Trial(side) if !of(1 - side).1.is_peer_in_trial && of(1 - side).1.role == MirrorRole::Primary => {
+                let (primary, seen) = of(1 - side);
+                primary.update(seen, |record| MirrorRecord { is_peer_in_trial: true, ..record }).await?;
+            }
             _ => return Ok(Step::Waiting(pair.describe())),
         }
         Ok(Step::Done)

@@ -6,11 +6,7 @@ use base::TimeStamp;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::Notice;
-
 const FORMAT: u32 = 1;
-/// The lag from which a mirror counts as a problem.
-const LAG_MAX: Duration = Duration::from_secs(60);
 
 /// What a cluster is in its mirror.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
@@ -145,6 +141,8 @@ pub struct MirrorRecord {
     pub verified_until_s: u64,
     /// Why the mirror does not advance, if that is known.
     pub obstacle: String,
+    /// For a primary: whether the mirror stands still on purpose, because the standby is in a trial.
+    pub is_peer_in_trial: bool,
     /// The revision in etcd; 0 for a record that is not stored.
     #[serde(skip)]
     pub revision: i64,
@@ -183,7 +181,7 @@ impl MirrorRecord {
     /// Returns the record of the next generation.
     #[must_use]
     pub fn with_role(self, role: MirrorRole) -> MirrorRecord {
-        MirrorRecord { role, generation: self.generation + 1, obstacle: String::new(), ..self }
+        MirrorRecord { role, generation: self.generation + 1, obstacle: String::new(), is_peer_in_trial: false, ..self }
     }
 
     /// Returns whether the cluster refuses all writes of clients, and serves them the past.
@@ -201,31 +199,9 @@ impl MirrorRecord {
         if self.frontier > 0 { self.frontier } else { self.checkpoint }
     }
 
-    /// Returns the age of the [`position`](Self::position), or `None` if the mirror has not begun or was stopped.
+    /// Returns the age of the [`position`](Self::position), or `None` if the mirror has not begun, or waits for a trial.
     pub fn lag(&self, now_ms: u64) -> Option<Duration> {
-        (self.role != MirrorRole::Independent && self.position() > 0)
+        (self.role != MirrorRole::Independent && self.position() > 0 && !self.is_peer_in_trial)
             .then(|| Duration::from_millis(now_ms.saturating_sub(TimeStamp(self.position()).millis())))
-    }
-
-    /// Returns what an administrator should know.
-    pub fn notices(&self, now_ms: u64) -> Vec<Notice> {
-        let (role, peer, lag) = (self.role, &self.peer.endpoints, self.lag(now_ms).unwrap_or_default());
-        let (mut notices, seconds) = (Vec::new(), lag.as_secs());
-        if role == MirrorRole::Trial {
-            let text = format!("a trial has run for {seconds} s; its writes are lost at `basalt mirror rewind`");
-            return vec![Notice::warning("mirror-trial", text)];
-        } else if role == MirrorRole::Fenced {
-            let text = format!("the cluster accepts no writes while its mirror switches to {peer}");
-            notices.push(Notice::warning("mirror-fenced", text));
-        } else if role != MirrorRole::Independent && self.frontier == 0 {
-            let text = format!("this {role}'s mirror with {peer} has no complete copy yet");
-            notices.push(Notice::warning("mirror-copying", text));
-        }
-        if lag >= LAG_MAX {
-            let cause = if self.obstacle.is_empty() { "see `basalt mirror status`" } else { &self.obstacle };
-            let text = format!("this {role}'s mirror with {peer} is {seconds} s behind: {cause}");
-            notices.push(Notice::problem("mirror-lags", text));
-        }
-        notices
     }
 }
