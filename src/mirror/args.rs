@@ -47,6 +47,8 @@ pub(super) enum MirrorCommand {
     Rewind(RewindArgs),
     /// End the mirror on the named clusters. Both keep their data, and accept writes.
     Stop,
+    /// Copy the raw keys of API V1 to the empty cluster --to, and compare them. Stop their writers first.
+    Copy(CopyArgs),
 }
 
 #[derive(clap::Args)]
@@ -108,6 +110,18 @@ pub(super) struct RewindArgs {
     pub(super) discard: bool,
     #[command(flatten)]
     pub(super) stopped: StoppedStores,
+}
+
+#[derive(clap::Args)]
+pub(super) struct CopyArgs {
+    #[command(flatten)]
+    pub(super) read: ReadArgs,
+    /// Compare every key, value and TTL, and change nothing.
+    #[arg(long)]
+    pub(super) compare_only: bool,
+    /// In an unfinished copy, also replace the keys of --to that differ, and delete those that --from lacks.
+    #[arg(long, conflicts_with = "compare_only")]
+    pub(super) repair: bool,
 }
 
 #[derive(clap::Args)]

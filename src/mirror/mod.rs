@@ -1,6 +1,7 @@
 //! `basalt mirror`. The crate `mirror` has its logic.
 
 mod args;
+mod copy;
 mod export;
 mod promote;
 mod report;
@@ -61,6 +62,7 @@ async fn on_both([from, to]: &[Address; 2], command: &MirrorCommand, display: &D
         MirrorCommand::Verify(args) => verify(sides, args, display).await,
         MirrorCommand::Switch(args) => switch(sides, args, display).await,
         MirrorCommand::Rewind(args) => rewind(sides, args, display).await,
+        MirrorCommand::Copy(args) => copy::run(sides, args, display).await,
         MirrorCommand::Status | MirrorCommand::Promote(_) | MirrorCommand::Stop => {
             unreachable!("these need one cluster")
         }

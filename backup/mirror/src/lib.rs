@@ -2,8 +2,10 @@
 //!
 //! ```text
 //!   commands/   start, switch, promote, rewind, stop, verify: short steps over the records in the two PDs
+//!               copy: raw keys of API V1, without a mirror
 //!   run/        the process that follows the primary, copies, reconciles, and publishes the frontier
 //!   rows/       reading and writing rows, on Basalt and on TiKV
+//!   pd_state/   keyspaces, safe points, TiDB's rules and resource groups
 //!   side/       one cluster: its record, its regions, its GC
 //!   pair        what two records mean together
 //! ```
@@ -25,8 +27,8 @@ mod run;
 mod side;
 
 pub use commands::{
-    Comparison, Difference, Lost, Promotion, SwitchOptions, Switched, VerifyOptions, export, promote, rewind, start,
-    stop, switch, verify,
+    Comparison, Copied, CopyMode, Difference, Lost, Promotion, RawDifference, RawMismatch, SwitchOptions, Switched,
+    VerifyOptions, copy, export, promote, rewind, start, stop, switch, verify,
 };
 pub use error::{Error, Result};
 pub use options::Options;

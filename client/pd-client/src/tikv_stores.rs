@@ -51,6 +51,13 @@ pub async fn check_raw_writes(stores: &[Store], tls: Option<&net::Tls>) -> Resul
     }
 }
 
+/// Returns whether a TiKV store resolves timestamps. It then takes raw writes to the write and lock CFs for those of
+/// transactions, and exits on many of them.
+pub async fn resolves_timestamps(store: &Store, tls: Option<&net::Tls>) -> Result<bool, String> {
+    let config: Value = serde_json::from_slice(&page(store, tls, "/config").await?).unwrap_or_default();
+    Ok(config["resolved-ts"]["enable"] != false)
+}
+
 async fn page(store: &Store, tls: Option<&net::Tls>, path: &str) -> Result<Bytes, String> {
     let address = match (store.status_address.parse::<SocketAddr>(), store.address.rsplit_once(':')) {
         // TiKV advertises its listen address by default, which would reach this machine instead.

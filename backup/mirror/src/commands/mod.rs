@@ -1,5 +1,6 @@
 //! The commands that change roles, and the comparison. Each checks the state first, and may be repeated after any failure.
 
+mod copy;
 mod promote;
 mod rewind;
 mod start;
@@ -8,6 +9,7 @@ mod switch;
 mod verify;
 mod wait;
 
+pub use copy::{Copied, CopyMode, RawDifference, RawMismatch, copy};
 pub use promote::{Promotion, promote};
 pub use rewind::{Lost, export, rewind};
 pub use start::start;
