@@ -186,3 +186,6 @@ impl MirrorGate {
         self.view().map_or(Ok(()), |view| view.check_write(intent))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mvcc::txn::{ReadOptions, Reader, SHORT_VALUE_BYTES_MAX, TimeStamp, WriteKind, WriteRecord, key};
-use mvcc::{Cf, Cursor, ReadError, ReadView};
+use mvcc::{Cf, Cursor, Modify, ReadError, ReadView};
 
-/// Pairs that were committed at timestamp 2.
-#[derive(Debug, Default)]
+/// The entries of all CFs. Collected pairs are committed at timestamp 2.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Store([BTreeMap<Bytes, Bytes>; 4]);
 
 impl FromIterator<(Vec<u8>, Vec<u8>)> for Store {
@@ -27,6 +27,23 @@ impl FromIterator<(Vec<u8>, Vec<u8>)> for Store {
 }
 
 impl Store {
+    /// Makes a change.
+    pub fn apply(&mut self, change: Modify) {
+        let entries = &mut self.0[change.cf().index()];
+        match change {
+            Modify::Put { key, value, .. } => drop(entries.insert(key, value)),
+            Modify::Delete { key, .. } => drop(entries.remove(&key)),
+            Modify::DeleteRange { start, end, .. } => {
+                entries.retain(|key, _| *key < start || (!end.is_empty() && *key >= end))
+            }
+        }
+    }
+
+    /// Returns the stored keys of a CF, in order.
+    pub fn keys(&self, cf: Cf) -> impl Iterator<Item = &Bytes> {
+        self.0[cf.index()].keys()
+    }
+
     /// Returns the value of a user key.
     pub fn value(&self, name: &Bytes) -> Option<Bytes> {
         let options = ReadOptions { ts: TimeStamp(2), ..ReadOptions::default() };

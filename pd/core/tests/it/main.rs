@@ -6,3 +6,4 @@ mod raft_model;
 mod range_records;
 mod schedule_model;
 mod scripts;
+mod standby_tso;

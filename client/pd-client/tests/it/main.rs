@@ -1,0 +1,3 @@
+//! The tests of `pd-client` that need no PD.
+
+mod mirror_record;

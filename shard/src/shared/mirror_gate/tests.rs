@@ -1,0 +1,94 @@
+//! What each role lets clients read and write.
+
+use super::*;
+
+const FRONTIER: u64 = 100;
+const ALL: [Access; 4] = [Access::Open, Access::Fenced, Access::Standby, Access::Rewinding];
+
+/// Returns a view whose lease outlasts the test.
+fn view(access: Access) -> MirrorView {
+    let read_at = executor::now() + Duration::from_secs(86_400);
+    MirrorView {
+        access,
+        frontier: FRONTIER,
+        is_mirrored: true,
+        peer: "other:2379".into(),
+        read_at,
+        ..Default::default()
+    }
+}
+
+fn gate(view: MirrorView) -> MirrorGate {
+    let gate = MirrorGate::default();
+    gate.publish(view);
+    gate
+}
+
+fn allowed_writes(gate: &MirrorGate) -> [bool; 3] {
+    [WriteIntent::Finish, WriteIntent::New, WriteIntent::Unversioned].map(|intent| gate.check_write(intent).is_ok())
+}
+
+fn verdict(gate: &MirrorGate, ts: u64) -> &'static str {
+    match gate.check_read(TimeStamp(ts)) {
+        Ok(()) => "served",
+        Err(ReadRefusal::NotYet(_)) => "not yet",
+        Err(ReadRefusal::Skipped(_)) => "skipped",
+        Err(ReadRefusal::Never(_)) => "never",
+    }
+}
+
+#[test]
+fn a_cluster_without_a_mirror_is_not_restricted() {
+    for gate in [MirrorGate::default(), gate(MirrorView { is_mirrored: false, ..view(Access::Open) })] {
+        assert_eq!((allowed_writes(&gate), verdict(&gate, u64::MAX)), ([true; 3], "served"));
+        assert_eq!((gate.read_ts(TimeStamp::MAX), gate.frontier()), (TimeStamp::MAX, None));
+        assert!(gate.is_open() && gate.is_final(TimeStamp(1)) && !gate.records_gaps());
+    }
+}
+
+#[test]
+fn a_fence_lets_transactions_finish_and_a_standby_refuses_all_writes() {
+    let expected = [[true, true, false], [true, false, false], [false; 3], [false; 3]];
+    assert_eq!(ALL.map(|access| allowed_writes(&gate(view(access)))), expected);
+    assert_eq!(ALL.map(|access| gate(view(access)).is_open()), [true, false, false, false]);
+    assert_eq!(ALL.map(|access| gate(view(access)).records_gaps()), [true, true, false, false]);
+    for access in [Access::Fenced, Access::Standby] {
+        assert!(gate(view(access)).check_write(WriteIntent::New).is_err_and(|text| text.contains("other:2379")));
+    }
+}
+
+#[test]
+fn a_standby_serves_reads_from_its_first_complete_state_to_its_frontier() {
+    for access in [Access::Standby, Access::Rewinding] {
+        let standby = gate(MirrorView { readable_from: 10, ..view(access) });
+        let verdicts = [9, 10, FRONTIER, FRONTIER + 1].map(|ts| verdict(&standby, ts));
+        assert_eq!(verdicts, ["never", "served", "served", "not yet"]);
+        assert_eq!((standby.read_ts(TimeStamp::MAX).0, standby.frontier()), (FRONTIER, Some(TimeStamp(FRONTIER))));
+        assert_eq!(verdict(&gate(MirrorView { frontier: 0, ..view(access) }), 0), "never");
+    }
+}
+
+#[test]
+fn reads_within_a_skipped_interval_move_to_its_start_also_after_a_switch() {
+    for access in ALL {
+        let gate = gate(MirrorView { skipped: vec![(20, 30), (30, 35), (50, 60)], ..view(access) });
+        for (ts, moved) in [(20, 20), (21, 20), (29, 20), (30, 30), (31, 30), (35, 35), (49, 49), (59, 50), (60, 60)] {
+            let expected = if ts == moved { "served" } else { "skipped" };
+            assert_eq!((gate.read_ts(TimeStamp(ts)).0, verdict(&gate, ts)), (moved, expected), "{access:?} at {ts}");
+        }
+    }
+}
+
+#[test]
+fn only_a_fenced_node_stops_reading_when_its_lease_ends() {
+    let expired = |access| gate(MirrorView { read_at: Instant(0), ..view(access) });
+    assert_eq!(ALL.map(|access| verdict(&expired(access), FRONTIER)), ["served", "not yet", "served", "served"]);
+    assert_eq!(verdict(&gate(view(Access::Fenced)), FRONTIER + 1), "served");
+}
+
+#[test]
+fn a_safe_ts_is_final_only_above_the_opening_of_a_cluster() {
+    let is_final = |access, ts| gate(MirrorView { opened_at: 50, ..view(access) }).is_final(TimeStamp(ts));
+    assert_eq!(ALL.map(|access| is_final(access, 51)), [true, true, false, false]);
+    assert!(!is_final(Access::Open, 50));
+}
