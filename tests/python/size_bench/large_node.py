@@ -35,23 +35,23 @@ def value():
     return os.urandom(VALUE_BYTES // 2).hex().encode()
 
 
-def table_template(commit_ts):
+def table_template(commit_ts, rows):
     """Returns the encoded import requests of a table whose prefix is `PLACEHOLDER`."""
     index, requests = PLACEHOLDER + b"_i" + (2**63 + 1).to_bytes(8, "big"), []
     for pair in (
         lambda n: sst.Pair(key=index + b"\3" + n.to_bytes(8, "big") + b"\3\x80\0\0\0\0" + os.urandom(3), value=b"0"),
         lambda n: sst.Pair(key=row_key(PLACEHOLDER, 2 * n), value=value()),
     ):
-        for first in range(0, ROWS, BATCH):
+        for first in range(0, rows, BATCH):
             batch = sst.WriteBatch(commit_ts=commit_ts, pairs=map(pair, range(first, first + BATCH)))
             requests.append(sst.WriteRequest(batch=batch).SerializeToString())
     return requests
 
 
-def load(bed, prefixes):
+def load(bed, prefixes, rows=ROWS):
     bed.cluster.http("config", {"merge-schedule-limit": 0})
     bed.cluster.split(b"", *prefixes)
-    template = table_template(bed.cluster.timestamps(1))
+    template = table_template(bed.cluster.timestamps(1), rows)
     write = bed.store.channel.stream_unary("/import_sstpb.ImportSST/Write", None, sst.WriteResponse.FromString)
 
     def load_table(prefix):

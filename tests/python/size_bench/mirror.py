@@ -1,0 +1,237 @@
+"""The lag, the cost, the switch and the first copy of a mirror between two Basalt clusters."""
+
+import argparse
+import json
+import subprocess
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from client.backups import running, succeeds
+from client.patience import wait_for
+from client.process import binary
+from client.protos import EtcdStub, etcd, kv
+
+from client import calls
+
+from . import large_node
+from .changes import age, commit, show
+from .testbed import Testbed, cpu_seconds, proc_value
+
+CONFIG = large_node.CONFIG + 'raftstore.capacity = "50GiB"'
+ROW_BYTES = large_node.TABLE_BYTES / large_node.ROWS
+SAMPLE_SECONDS = 0.02
+COPY_SECONDS = 3600
+MEMORY_FACTOR = 10
+
+
+@contextmanager
+def cluster(nodes):
+    """A cluster that merges no regions. Its data is removed with it."""
+    with tempfile.TemporaryDirectory(prefix="basalt-mirror-") as name, ExitStack() as stack:
+        root = Path(name)
+        first, *others = (root / str(node) for node in range(nodes))
+        bed = Testbed(stack, root, first, CONFIG, other_data=others)
+        bed.cluster.http("config", {"merge-schedule-limit": 0})
+        wait_for("all replicas", lambda: len(bed.cluster.place(b"").region.peers) == min(nodes, 3))
+        yield bed
+
+
+def words(command, source, target):
+    return "mirror", command, "--from", source.cluster.pd_address, "--to", target.cluster.pd_address
+
+
+def record(bed):
+    answer = EtcdStub(bed.cluster.pd_channel).Range(etcd.RangeRequest(key=b"/basalt/mirror/record"), timeout=60)
+    return json.loads(answer.kvs[0].value)["record"]
+
+
+def wait_until_current(source, target):
+    now = source.cluster.timestamps(1)
+    wait_for("a current standby", lambda: (seen := record(target))["role"] == "standby" and seen["frontier"] > now)
+
+
+@contextmanager
+def mirror(source, target):
+    """Yields the process of `run` and the seconds of its first copy, once that is complete."""
+    succeeds(None, *words("start", source, target))
+    started = time.monotonic()
+    with running(None, *words("run", source, target), "--rate-limit=0") as process:
+
+        def has_copied():
+            time.sleep(SAMPLE_SECONDS)
+            assert process.poll() is None, process.stderr.read()
+            return record(target)["frontier"]
+
+        wait_for("the first copy", has_copied, COPY_SECONDS)
+        yield process, time.monotonic() - started
+
+
+def show_all(what, figures, digits=2):
+    print(f"{what}:", *(f"{figure:.{digits}f}" for figure in sorted(figures)), flush=True)
+
+
+def half_of_capacity(bed, seconds):
+    """Returns the flags of a load at half of the rate that a cluster without a mirror reaches."""
+    capacity, _ = commit(bed, seconds)
+    print(f"capacity without a mirror: {capacity:.0f} commits/s")
+    return "--no-load", f"--rate={capacity / 2:.0f}"
+
+
+def lag(args):
+    with cluster(args.nodes) as source:
+        half, frontiers, reads = half_of_capacity(source, 2 * args.seconds), [], []
+        with cluster(args.nodes) as target, mirror(source, target) as (process, _), ThreadPoolExecutor() as pool:
+            wait_until_current(source, target)
+            before, started = cpu_seconds(process.pid), time.monotonic()
+            load = pool.submit(commit, source, 6 * args.seconds, *half)
+            while not load.done():
+                frontiers.append(age(record(target)["frontier"]))
+                reads.append(age(target.cluster.timestamps(1)))
+                time.sleep(SAMPLE_SECONDS)
+            share = (cpu_seconds(process.pid) - before) / (time.monotonic() - started)
+            print(f"load: {load.result()[0]:.0f} commits/s; `mirror run` uses {share:.0%} of a CPU")
+            show(f"age of the frontier in {len(frontiers)} samples", frontiers)
+            show("age of the standby's timestamps", reads)
+            succeeds(None, *words("verify", source, target))
+
+
+def cpu(args):
+    """A stopped mirror cannot continue, so each round has a new standby."""
+    with cluster(args.nodes) as source:
+        half, rates, ratios = half_of_capacity(source, 2 * args.seconds), [], []
+        for _ in range(args.rounds):
+            rate_alone, cpu_alone = commit(source, args.seconds, *half)
+            with cluster(args.nodes) as target, mirror(source, target):
+                wait_until_current(source, target)
+                rate, seconds = commit(source, args.seconds, *half)
+                wait_until_current(source, target)
+                succeeds(None, *words("stop", source, target))
+            rates.append(rate / rate_alone)
+            ratios.append(seconds / cpu_alone / rates[-1])
+    show_all("the source's CPU per commit with a mirror, over none", ratios)
+    show_all("its rate of commits with a mirror, over none", rates)
+
+
+def outage(source, target):
+    """Writes to the source until it refuses, and then to the target. Returns the time between two commits there."""
+
+    def commits(bed):
+        request = calls.prewrite(bed.cluster.timestamps(1), calls.put(b"probe", b"value"), try_one_pc=True)
+        return bed.ask(b"probe", request).one_pc_commit_ts
+
+    times = []
+
+    def is_refused():
+        if not commits(source):
+            return True
+        times.append(time.monotonic())
+        return False
+
+    wait_for("the fence", is_refused)
+    wait_for("the new primary", lambda: commits(target))
+    return time.monotonic() - times[-1]
+
+
+def switch(args):
+    with cluster(args.nodes) as source, cluster(args.nodes) as target:
+        bounds, pauses, outages = [b"%08d" % number for number in range(1, args.regions)], [], []
+        for first in range(0, len(bounds), 100):
+            for bed in source, target:
+                bed.ask(bounds[first], kv.SplitRegionRequest(split_keys=bounds[first : first + 100]))
+        for bed in source, target:
+            wait_for("all regions", lambda bed=bed: bed.cluster.http("stats/region")["count"] >= args.regions)
+        with mirror(source, target), ThreadPoolExecutor() as pool:
+            for _ in range(args.rounds):
+                time.sleep(args.seconds)
+                wait_until_current(source, target)
+                client = pool.submit(outage, source, target)
+                time.sleep(1)
+                pauses.append(succeeds(None, *words("switch", source, target))["pause_seconds"])
+                outages.append(client.result())
+                source, target = target, source
+            wait_until_current(source, target)
+            succeeds(None, *words("verify", source, target))
+    show_all(f"seconds of pause with {args.regions} regions", pauses)
+    show_all("seconds between a client's commits on the two clusters", outages)
+
+
+@contextmanager
+def loaded(megabytes, args):
+    """Yields a cluster of one node with a table in each region, and the first key of the last table."""
+    batches = max(1, round(args.region_mb * 10**6 / ROW_BYTES / large_node.BATCH))
+    tables = max(1, round(megabytes / args.region_mb))
+    prefixes = [large_node.table_prefix(table + 1) for table in range(tables)]
+    with cluster(1) as bed:
+        large_node.load(bed, prefixes, batches * large_node.BATCH)
+        yield bed, large_node.row_key(prefixes[-1], 0)
+
+
+def check_has(bed, key):
+    """A node learns of the first frontier a moment after PD, and refuses reads until then."""
+
+    def read():
+        answer = bed.ask(key, calls.get(key, bed.cluster.timestamps(1)))
+        return [] if "without a complete copy" in str(answer.error) else [answer]
+
+    [answer] = wait_for("a readable copy", read)
+    assert answer.value, answer
+
+
+def copy(args):
+    def seconds_of(bed, *command):
+        started = time.monotonic()
+        subprocess.run([binary(), *command, "--pd", bed.cluster.pd_address], check=True, capture_output=True)
+        return time.monotonic() - started
+
+    with loaded(args.copy_mb, args) as (source, key), tempfile.TemporaryDirectory() as place:
+        backup, restores, copies = seconds_of(source, "backup", "--mode=txn", "--rate-limit=0", "-s", place), [], []
+        for _ in range(args.copies):
+            with cluster(1) as target:
+                restores.append(seconds_of(target, "restore", "-s", place))
+                check_has(target, key)
+            with cluster(1) as target, mirror(source, target) as (_, seconds):
+                copies.append(seconds)
+                check_has(target, key)
+                succeeds(None, *words("stop", source, target))
+    print(f"about {args.copy_mb} MB; their backup takes {backup:.1f} s")
+    show_all("seconds of a restore", restores, 1)
+    show_all("seconds of the first copy", copies, 1)
+    show_all("speed of the copy, over that of the restore", (restore / ours for restore, ours in zip(restores, copies)))
+
+
+def memory(args):
+    for megabytes in args.memory_mb, MEMORY_FACTOR * args.memory_mb:
+        with loaded(megabytes, args) as (source, key), cluster(1) as target, mirror(source, target) as (run, seconds):
+            check_has(target, key)
+            peak = proc_value(run.pid, "status", "VmHWM") >> 10
+            print(f"copy of about {megabytes} MB: {seconds:.1f} s; `mirror run` has {peak} MiB at most", flush=True)
+
+
+def main():
+    parts = {part.__name__: part for part in (lag, cpu, switch, copy, memory)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
+    parser.add_argument("--only", default=",".join(parts), help="the parts to run, separated by commas")
+    for flag, default, meaning in (
+        ("--nodes", 3, "nodes of each cluster for lag, cpu and switch"),
+        ("--seconds", 4, "length of a round's load or rest; lag runs six times as long"),
+        ("--rounds", 5, "rounds of cpu, and switches"),
+        ("--regions", 1000, "regions of each cluster for switch"),
+        ("--copy-mb", 720, "size of the data for copy"),
+        ("--copies", 2, "pairs of a restore and a copy"),
+        ("--memory-mb", 216, "the smaller size for memory, which needs eight regions to fill the copy's buffers"),
+        ("--region-mb", 24, "size of a region for copy and memory, in steps of 3"),
+    ):
+        parser.add_argument(flag, type=int, default=default, help=meaning)
+    args = parser.parse_args()
+    if not set(args.only.split(",")) <= set(parts):
+        parser.error(f"--only takes {', '.join(parts)}")
+    for name in args.only.split(","):
+        print(f"== {name}", flush=True)
+        parts[name](args)
+
+
+if __name__ == "__main__":
+    main()
