@@ -170,7 +170,7 @@ def test_the_groups_of_a_keyspace_stay_in_it(tmp_path):
         put_group(source, "default", 3, keyspace_id=keyspace)
         with mirror.following():
             _, back = switch(mirror)
-            assert [groups(target, name) for name in (None, "shop")] == [groups(source, name) for name in (None, "shop")]
+            assert (groups(target), groups(target, "shop")) == (groups(source), groups(source, "shop"))
             call(target, "DELETE", f"{GROUPS}/app?keyspace_name=shop")
             switch(back)
         assert (set(groups(source, "shop")), groups(source)["app"]["rate"]) == ({"default"}, 1)
