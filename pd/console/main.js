@@ -2,6 +2,7 @@
 
 import { createCharts } from "./charts.js";
 import { byId, element } from "./dom.js";
+import { duration } from "./format.js";
 import { showHealth, showUnreachable } from "./health.js";
 import { createHeatMap } from "./heat-map.js";
 import { showNodes } from "./nodes.js";
@@ -32,6 +33,18 @@ function showOperators({ count, first }) {
   byId("operators").replaceChildren(...(count ? lines : [element("p", "muted", "None.")]));
 }
 
+/**
+ * This is not a part of the health section, whose every change a screen reader announces.
+ * @type {(mirror: State["mirror"]) => void}
+ */
+function showMirror(mirror) {
+  byId("mirror").hidden = !mirror;
+  if (!mirror) return;
+  const noLag = mirror.is_peer_in_trial ? "that cluster is in a trial" : "no complete copy yet";
+  const lag = mirror.lag_seconds === null ? noLag : `lag ${duration(mirror.lag_seconds * 1e6)}`;
+  byId("mirror-state").textContent = `Role: ${mirror.role} · paired with ${mirror.peer} · ${lag}`;
+}
+
 /** @returns {Promise<void>} */
 async function refresh() {
   /** @type {[State, HeatMap, Member[]]} */
@@ -42,6 +55,7 @@ async function refresh() {
   ]);
   byId("about").textContent = `cluster ${state.cluster_id} · PD leader ${state.leader} · version ${state.version}`;
   showHealth(state, members);
+  showMirror(state.mirror);
   showNodes(state);
   showCharts(state.points);
   showHeatMap(heatMap);

@@ -62,12 +62,20 @@ interface ReportedFinding {
   message: string;
 }
 
+interface Mirror {
+  role: string;
+  peer: string;
+  lag_seconds: number | null;
+  is_peer_in_trial: boolean;
+}
+
 interface State {
   cluster_id: string;
   version: string;
   leader: string;
   low_space_ratio: number;
   regions: number;
+  mirror?: Mirror | null;
   findings?: ReportedFinding[];
   stores: Store[];
   operators: { count: number; first: string[] };

@@ -3,7 +3,7 @@
 //! Keys are in hex, and timestamps are strings, because JavaScript's numbers have only 53 bits. With redaction,
 //! every key is `?`.
 
-use crate::health::Finding;
+use crate::health::{Finding, MirrorFacts};
 use crate::leader::history::requests::SlowEntry;
 use crate::leader::regions::health::differences;
 use crate::leader::stores::liveness::store_status;
@@ -33,6 +33,7 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
             "leaderless": health.leaderless,
         })
     });
+    let mirror = leader_state.mirror().and_then(|record| MirrorFacts::of(&record, executor::unix_time().millis()));
     let requests = leader_state.history.requests();
     let mut state = json!({
         "cluster_id": leader_state.identity.cluster_id.0.to_string(),
@@ -40,6 +41,7 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
         "leader": leader_state.identity.name,
         "low_space_ratio": leader_state.scheduler().config().low_space_ratio,
         "regions": leader_state.regions.tree().len(),
+        "mirror": mirror,
         "findings": redacted_findings(leader_state),
         // A member of release 0.3.0 serves a page that derives its own findings from these three.
         "unhealthy_regions": unhealthy,

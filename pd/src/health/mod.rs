@@ -3,6 +3,7 @@
 //! PD's leader applies them to its own state, for the console and for the metric that alerts read. `basalt ctl health`
 //! applies them to the responses of PD and of the stores, so it sees a dead store at once, and works with the stock PD.
 
+mod mirror;
 mod regions;
 mod stores;
 
@@ -10,6 +11,7 @@ use pd_client::{Difference, Notice};
 use pd_core::schedule::{EVICT_LEADER, GRANT_LEADER};
 use serde::{Deserialize, Serialize};
 
+pub use mirror::MirrorFacts;
 pub use regions::{RegionFacts, RegionFault};
 pub use stores::{StoreFacts, check_stores};
 

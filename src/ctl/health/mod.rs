@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use pd::health::{Finding, counted};
+use pd_client::MirrorRecord;
 use proto::mvccpb::KeyValue;
 use serde_json::{Map, Value, json};
 
@@ -122,7 +123,7 @@ async fn check(cluster: &Cluster, report: &mut Report) {
         Err(error) => report.unchecked("the regions", &error),
     }
     if let Err(error) = Box::pin(notices::check(cluster, report)).await {
-        report.unchecked("the log backup, the change feeds and GC", &error);
+        report.unchecked("the log backup, the mirror, the change feeds and GC", &error);
     }
     match Box::pin(scheduling::inspect(cluster)).await {
         Ok(facts) => report.add(facts.check()),
@@ -130,14 +131,30 @@ async fn check(cluster: &Cluster, report: &mut Report) {
     }
 }
 
-/// Returns the pairs of PD's etcd under these prefixes, and PD's time in milliseconds.
-async fn fetch_postings(cluster: &Cluster, prefixes: &[&str]) -> Result<(Vec<KeyValue>, u64)> {
+/// What the nodes and the tools keep in PD's etcd.
+struct Postings {
+    pairs: Vec<KeyValue>,
+    mirror: Option<MirrorRecord>,
+    /// The time by which their age is judged.
+    now_ms: u64,
+}
+
+/// Returns the pairs under these prefixes, and the mirror's record.
+async fn fetch_postings(cluster: &Cluster, prefixes: &[&str]) -> Result<Postings> {
     let fetch = async {
         let (pd, mut pairs) = (cluster.pd_client().await?, Vec::new());
-        for prefix in prefixes {
+        // The role `monitor` may read the mirror's record, but not its gaps.
+        for prefix in prefixes.iter().filter(|prefix| **prefix != MirrorRecord::PREFIX) {
             pairs.extend(pd.etcd_list(prefix).await?);
         }
-        Ok((pairs, base::TimeStamp(pd.timestamps(1).await?).millis()))
+        let mirror = pd.mirror_record().await?;
+        // A standby's timestamps stand still with its data, so they would show no lag.
+        let now_ms = if mirror.as_ref().is_some_and(MirrorRecord::is_standby) {
+            executor::unix_time().millis()
+        } else {
+            base::TimeStamp(pd.timestamps(1).await?).millis()
+        };
+        Ok(Postings { pairs, mirror, now_ms })
     };
     executor::timeout(5 * PROBE_TIMEOUT, Box::pin(fetch)).await.map_err(|_| anyhow!("PD did not respond in time"))?
 }

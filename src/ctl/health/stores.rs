@@ -9,7 +9,7 @@ use proto::kvrpcpb::GetHealthFeedbackRequest;
 use proto::{pdpb, rpc, tikvpb};
 use serde_json::{Value, json};
 
-use super::{PROBE_TIMEOUT, Report, fetch_postings};
+use super::{PROBE_TIMEOUT, Postings, Report, fetch_postings};
 use crate::ctl::cluster::Cluster;
 use crate::ctl::output::{Format, display};
 use crate::ctl::pd_api::get;
@@ -83,7 +83,7 @@ impl Stores {
     /// Adds the faults that the stores have posted.
     pub(super) async fn fetch_conditions(&mut self, cluster: &Cluster) -> Result<()> {
         if !self.stores.is_empty() {
-            let (pairs, now_ms) = fetch_postings(cluster, &[Conditions::PREFIX]).await?;
+            let Postings { pairs, now_ms, .. } = fetch_postings(cluster, &[Conditions::PREFIX]).await?;
             let mut posted = Conditions::collect(&pairs, now_ms);
             self.stores.iter_mut().for_each(|store| store.conditions = posted.remove(&store.id).unwrap_or_default());
         }
