@@ -262,6 +262,14 @@ groups:
         annotations:
           summary: "The log backup has a gap that no full backup has followed"
 
+      # A cluster in a trial is behind on purpose.
+      - alert: BasaltMirrorLagging
+        expr: max by (cluster) (pd_mirror_lag_milliseconds) / 1000 > 60 and on (cluster) pd_mirror_info{role!="trial"}
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The mirror of {{ $labels.cluster }} is {{ $value | humanizeDuration }} behind; run basalt mirror status"
+
       - alert: BasaltGcStopped
         expr: max by (cluster, instance) (basalt_gc_stopped) > 0
         for: 6h

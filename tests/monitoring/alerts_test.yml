@@ -204,6 +204,24 @@ tests:
           - {labels: '{cluster="bad",alertname="BasaltChangeFeedFailing"}', value: 1}
           - {labels: '{cluster="bad",alertname="BasaltChangeFeedLagging"}', value: 1}
 
+  - name: a mirror stands still, and the PD leader changes after 90 s
+    interval: 30s
+    input_series:
+      - {series: 'pd_mirror_lag_milliseconds{cluster="bad",instance="p"}', values: 300+30000x3 stale}
+      - {series: 'pd_mirror_info{cluster="bad",instance="p",role="standby"}', values: 1x3 stale}
+      - {series: 'pd_mirror_lag_milliseconds{cluster="bad",instance="q"}', values: _x4 120300+30000x2}
+      - {series: 'pd_mirror_info{cluster="bad",instance="q",role="standby"}', values: _x4 1x2}
+      # A restart of `basalt mirror run`, and a trial.
+      - {series: 'pd_mirror_lag_milliseconds{cluster="good"}', values: 300x2 30000 60000 90000 300}
+      - {series: 'pd_mirror_info{cluster="good",role="primary"}', values: 1x6}
+      - {series: 'pd_mirror_lag_milliseconds{cluster="trial"}', values: 300+30000x6}
+      - {series: 'pd_mirror_info{cluster="trial",role="trial"}', values: 1x6}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 170s
+        exp_samples:
+          - {labels: '{cluster="bad",alertname="BasaltMirrorLagging"}', value: 1}
+
   - name: log backup
     interval: 1m
     input_series:

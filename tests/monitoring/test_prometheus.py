@@ -16,9 +16,10 @@ from tools import CLUSTER, MONITORING, Prometheus, create_certificates, promethe
 
 RULE_TESTS = sorted(Path(__file__).parent.glob("*_test.yml"))
 LINT_EXCEPTIONS = {
-    # The values are integers, so these are in nanoseconds rather than in the base unit.
+    # The values are integers, so these are in smaller units than seconds.
     r"(basalt|pd)_core_(busy_nanoseconds_total|stall_nanoseconds_max) use base unit",
     r"basalt_admission_wait_nanoseconds use base unit",
+    r"pd_mirror_lag_milliseconds use base unit",
     # A counter with upstream PD's name, which its dashboards read.
     r'pd_schedule_operators_count .*"_(total|count)" suffix',
     # More names of TiKV and PD.
@@ -58,6 +59,11 @@ def cluster(folder: Path) -> Iterator[dict]:
         cert-allowed-cn = ["basalt", "prometheus"]
     """
     with dev(folder / "cluster", nodes=3, pds=3, config=config) as about:
+        # Only a cluster in a mirror has the mirror's metrics. It keeps its role when the standby is gone.
+        with dev(folder / "standby", config=config) as standby:
+            flags = [str(word) for word in identity(folder, "basalt")]
+            flags = [re.sub("^--", f"--{side}-", word) for side in ("from", "to") for word in flags]
+            succeed(binary(), "mirror", "start", "--from", about["pd"], "--to", standby["pd"], *flags)
         yield about
 
 
