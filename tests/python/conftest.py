@@ -16,6 +16,7 @@ pytest.register_assert_rewrite("client.answers")
 from client.calls import prewrite, put
 from client.cluster import Client, Cluster
 from client.ctl import Ctl
+from client.mirrors import Mirror, two_sites
 from client.process import dev, tail
 
 
@@ -101,3 +102,10 @@ def at(cluster: Cluster, client: Client, key: bytes) -> Callable[[int], int]:
     client.ask(prewrite(cluster.timestamps(1), put(key + b"first"), use_async_commit=True))
     first = cluster.timestamps(1000)
     return lambda number: first + number
+
+
+@pytest.fixture
+def mirror(tmp_path: Path) -> Iterator[Mirror]:
+    """Two empty clusters of API V1, and the commands from the first to the second."""
+    with two_sites(tmp_path) as mirror:
+        yield mirror

@@ -48,10 +48,13 @@ cdc, logbackup, groups, kv, tikv, errorpb, metapb, pdpb, deadlock, health, sst, 
         "health_pb2_grpc",
         "resource_usage_agent_pb2",
         "resource_usage_agent_pb2_grpc",
+        "basalt_pb2",
+        "basalt_pb2_grpc",
     ]
 )
 backup, encryptionpb, etcd, _etcd_stubs, _sst_stubs, _tikv_stubs, _pd_stubs, _health_stubs, *_more = _more
-metering, _metering_stubs = _more
+metering, _metering_stubs, basalt, _basalt_stubs = _more
+MirrorStub = _basalt_stubs.MirrorStub
 MeteringStub = _metering_stubs.ResourceMeteringPubSubStub
 EtcdStub = _etcd_stubs.KVStub
 ImportStub = _sst_stubs.ImportSSTStub

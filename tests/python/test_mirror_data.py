@@ -1,0 +1,121 @@
+"""Every kind of change of a primary reaches its standby, and `verify` finds and repairs what differs."""
+
+import pytest
+from client.backups import ask, random_pairs, raw_read, raw_write, read, succeeds, within, write
+from client.mirrors import two_sites
+from client.patience import wait_for
+from client.protos import kv, sst
+from test_import import ingest, new_file, stage
+from test_range_deletes import delete_range
+
+
+@pytest.fixture
+def v2(tmp_path):
+    with two_sites(tmp_path, kv.V2) as mirror:
+        yield mirror
+
+
+def test_transactions_range_deletes_and_restores_arrive(mirror, tmp_path):
+    source, target = mirror.source, mirror.target
+    # TiKV's own feed mistakes keys that start with `r` for raw keys.
+    data = {**random_pairs(b"k", 40), **random_pairs(b"r", 3)}
+    write(source, data)
+    source.split(b"", b"k0020")
+    with mirror.following():
+        assert {**read(target, b"k"), **read(target, b"r")} == data
+
+        write(source, {b"k0001": None, b"k0002": b"short", b"k0030": b"long" * 500, b"r0000": b"new"})
+        source.split(b"k0010", b"k0010")
+        mirror.catch_up()
+        saved = read(source, b"k")
+        assert b"k0001" not in saved and read(target, b"k") == saved and read(target, b"r")[b"r0000"] == b"new"
+
+        succeeds(source, "backup", "--mode", "txn", "--storage", tmp_path / "backup", *within(b"k"))
+        for start, end in (b"k", b"k0010"), (b"k0010", b"k0020"), (b"k0020", b"l"):
+            delete_range(source, start, end)
+        mirror.catch_up()
+        assert read(target, b"k") == {}
+
+        succeeds(source, "restore", "--storage", tmp_path / "backup")
+        mirror.catch_up()
+        assert read(target, b"k") == saved
+        result = mirror("verify")
+        assert (result["keys"], result["differing"]) == (len(saved) + 3, 0)
+        assert mirror("status")["verified_at"] == result["frontier"]
+
+
+def test_keyspaces_raw_keys_and_their_expiry_arrive(v2):
+    source, target = v2.source, v2.target
+
+    def fill(name, number):
+        source.ctl("keyspace", "create", name)
+        prefix = number.to_bytes(3, "big")
+        write(source, {b"x" + prefix + b"k": name.encode()})
+        raw_write(source, {b"r" + prefix + b"k": b"raw " + name.encode()})
+        raw_write(source, {b"r" + prefix + b"ttl": b"v"}, ttl=5000)
+
+    fill("copied", 1)
+    raw_write(source, {b"r\0\0\0deleted": b"v", b"r\0\0\0range/1": b"v"})
+    with v2.following():
+        fill("followed", 2)
+        assert not ask(source, b"r\0\0\0deleted", kv.RawDeleteRequest(key=b"r\0\0\0deleted")).error
+        delete_range(source, b"r\0\0\0range/", b"r\0\0\0range0")
+        client = source.client(b"r\0\0\0imported")
+        meta = new_file(client)
+        stage(
+            source.stores,
+            meta,
+            sst.RawWriteBatch(pairs=[sst.Pair(key=b"r\0\0\0imported", value=b"v")], ts=source.timestamps(1)),
+        )
+        assert ingest(client, meta).result() == sst.IngestResponse()
+        raw_write(source, {b"r\0\0\0brief": b"v"}, ttl=1)
+        v2.catch_up()
+
+        keys = [b"r\0\0\0" + key for key in (b"deleted", b"range/1", b"imported")]
+        assert raw_read(target, keys) == {b"r\0\0\0imported": b"v"}
+        wait_for("the expiry", lambda: raw_read(target, [b"r\0\0\0brief"]) == {})
+        assert v2("verify")["differing"] == 0
+
+        # Between switches, a new keyspace is copied only every ten seconds.
+        v2("switch")
+        v2.reversed().catch_up()
+        for number, name in enumerate(["copied", "followed"], 1):
+            assert target.ctl("--keyspace", name, "--txn", "get", "k").strip() == name
+            assert target.ctl("--keyspace", name, "get", "k").strip() == f"raw {name}"
+            key = b"r" + number.to_bytes(3, "big") + b"ttl"
+            # Both clusters have one expiry time.
+            first, second, third = (
+                ask(at, key, kv.RawGetKeyTTLRequest(key=key)).ttl for at in (source, target, source)
+            )
+            assert 5000 >= first >= second >= third > 0
+
+        raw_write(target, {b"r\0\0\1k": b"from the new primary"})
+        v2.reversed().catch_up()
+        assert [raw_read(site, [b"r\0\0\1k"]) for site in (source, target)] == [
+            {b"r\0\0\1k": b"from the new primary"}
+        ] * 2
+
+
+def test_verify_names_the_differences_and_repairs_them(mirror):
+    # Two rows with the same change keep an XOR of checksums.
+    data = {b"k/missing": b"1", b"k/order1": b"open", b"k/order2": b"open", b"k/same": b"1"}
+    write(mirror.source, data)
+    with mirror.following():
+        assert mirror("verify")["differing"] == 0
+        mirror.target.plant({b"k/extra": b"1", b"k/missing": None, b"k/order1": b"paid", b"k/order2": b"paid"})
+        mirror.catch_up()
+
+        result = mirror.failed_result("verify")
+        assert result["differing"] == 4 and "--repair" in result["messages"]
+        assert {bytes.fromhex(found["key"]): found["kind"] for found in result["examples"]} == {
+            b"k/extra": "extra",
+            b"k/missing": "missing",
+            b"k/order1": "different",
+            b"k/order2": "different",
+        }
+        assert mirror("status")["verified_at"] == 0
+
+        result = mirror("verify", "--repair")
+        assert (result["differing"], result["repaired"]) == (0, 4)
+        mirror.catch_up()
+        assert read(mirror.target, b"k") == read(mirror.source, b"k") == data

@@ -1,0 +1,82 @@
+"""The primary is lost, the standby is promoted, and the former primary returns."""
+
+import json
+
+from client.backups import read, write
+from test_mirror_standby import refuses_writes
+from test_range_deletes import delete_range
+
+MIRRORED = {b"k/changed": b"1", b"k/deleted": b"1", b"k/range/1": b"1"}
+LOST = {b"k/changed": b"lost" * 100, b"k/deleted": None, b"k/new": b"lost"}
+
+
+def fall_behind(mirror):
+    """Leaves the primary with writes that the standby lacks."""
+    write(mirror.source, MIRRORED)
+    with mirror.following():
+        pass
+    write(mirror.source, LOST)
+    delete_range(mirror.source, b"k/range/", b"k/range0")
+
+
+def assert_mirrors_back(back):
+    with back.running():
+        write(back.source, {b"k/after": b"1"})
+        back.catch_up()
+        assert read(back.target, b"k") == read(back.source, b"k") == {**MIRRORED, b"k/after": b"1"}
+        assert refuses_writes(back.target) and back("verify")["differing"] == 0
+
+
+def test_the_lost_writes_of_a_killed_primary_are_exported(mirror, tmp_path):
+    source, target, back = mirror.source, mirror.target, mirror.reversed()
+    fall_behind(mirror)
+    source.kill()
+    status = mirror.failed_result("status", "--retry-timeout", "1s")
+    assert source.pd_address in status["messages"] and status["state"] is None
+    assert [(cluster["pd"], cluster["role"]) for cluster in status["clusters"]] == [(target.pd_address, "standby")]
+    assert status["lag_seconds"] > 0 and status["running"] is False
+
+    assert [mirror.only(target)("promote")["frontier"] for _ in range(2)] == [status["frontier"]] * 2
+    assert read(target, b"k") == MIRRORED
+
+    source.restart()
+    assert mirror("status")["state"] == "diverged"
+    assert "--export FILE" in back.error("rewind")
+    taken, file = tmp_path / "taken", tmp_path / "lost.jsonl"
+    taken.write_text("other writes")
+    assert "exists; name a new file" in back.error("rewind", "--export", taken)
+    assert taken.read_text() == "other writes" and read(source, b"k")[b"k/new"] == b"lost"
+
+    result = back("rewind", "--export", file)
+    saved = file.read_text()
+    lines = [json.loads(line) for line in saved.splitlines()]
+    assert (result["frontier"], result["exported"]) == (status["frontier"], len(lines))
+    assert [
+        (line["type"], *(bytes.fromhex(line.get(name, "")) for name in ("key", "value", "end"))) for line in lines
+    ] == [
+        ("put", b"k/changed", b"lost" * 100, b""),
+        ("delete", b"k/deleted", b"", b""),
+        ("put", b"k/new", b"lost", b""),
+        ("delete-range", b"k/range/", b"", b"k/range0"),
+    ]
+    assert all(line["commit_ts"] > status["frontier"] for line in lines)
+    assert file.stat().st_mode & 0o777 == 0o600 and list(tmp_path.glob("*.partial")) == []
+
+    assert not back("rewind", "--export", file)["rewound"] and file.read_text() == saved
+    assert_mirrors_back(back)
+
+
+def test_a_living_primary_is_replaced_only_by_force(mirror):
+    back = mirror.reversed()
+    fall_behind(mirror)
+    for commands in mirror, mirror.only(mirror.target):
+        assert "still responds" in commands.error("promote")
+    assert "is the primary; name the standby" in back.error("promote")
+    assert refuses_writes(mirror.target)
+
+    assert "still responds and accepts writes" in mirror("promote", "--force")["messages"]
+    # The wrong direction would give up the writes of the new primary.
+    assert "was promoted" in mirror.error("rewind", "--discard")
+    result = back("rewind", "--discard")
+    assert result["rewound"] and result["removed"] >= len(LOST) and result["exported"] is None
+    assert_mirrors_back(back)
