@@ -6,6 +6,8 @@ import (
 	"net"
 	"sync"
 	"time"
+
+	"basalt/tests/interop/client-go/internal/sockets"
 )
 
 // client stands for this program at one end of a link.
@@ -93,7 +95,7 @@ func (n *network) proxy(name, address string, pid func() int) (net.Listener, err
 	if err != nil {
 		return nil, err
 	}
-	if err := checkPeerInode(listener); err != nil {
+	if err := sockets.Check(listener); err != nil {
 		return nil, errors.Join(err, listener.Close())
 	}
 	n.mutex.Lock()
@@ -153,7 +155,7 @@ func (n *network) copy(target, source net.Conn, l link) {
 
 // caller names the process that dialled an accepted connection. It finds none if that end is closed already.
 func (n *network) caller(accepted net.Conn) (string, bool) {
-	inode, err := peerInode(accepted)
+	inode, err := sockets.PeerInode(accepted)
 	if err != nil || inode == 0 {
 		return "", false
 	}
@@ -161,11 +163,11 @@ func (n *network) caller(accepted net.Conn) (string, bool) {
 	pids := maps.Clone(n.pids)
 	n.mutex.Unlock()
 	for name, pid := range pids {
-		if hasSocket(pid(), inode) {
+		if sockets.IsOpenIn(pid(), inode) {
 			return name, true
 		}
 	}
 	// A socket that is still open was not missed in a server.
-	again, err := peerInode(accepted)
+	again, err := sockets.PeerInode(accepted)
 	return client, err == nil && again == inode
 }

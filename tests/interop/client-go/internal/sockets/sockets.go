@@ -1,4 +1,5 @@
-package main
+// Package sockets finds the process at the other end of a loopback connection.
+package sockets
 
 import (
 	"encoding/binary"
@@ -17,9 +18,9 @@ type socketID struct {
 	Cookie                uint64
 }
 
-// peerInode returns the inode of the other end of a loopback connection, or 0 if its process has closed it.
+// PeerInode returns the inode of the other end of a loopback connection, or 0 if its process has closed it.
 // It asks the kernel for that one socket, since reading /proc/net/tcp for each connection cannot keep up with redials.
-func peerInode(connection net.Conn) (uint32, error) {
+func PeerInode(connection net.Conn) (uint32, error) {
 	const sockDiagByFamily, anyState, anyCookie = 20, math.MaxUint32, math.MaxUint64
 	request := struct {
 		Header           syscall.NlMsghdr
@@ -68,7 +69,8 @@ func peerInode(connection net.Conn) (uint32, error) {
 	return response.Inode, nil
 }
 
-func hasSocket(pid int, inode uint32) bool {
+// IsOpenIn reports whether a process has the socket open.
+func IsOpenIn(pid int, inode uint32) bool {
 	dir, socket := fmt.Sprintf("/proc/%d/fd/", pid), fmt.Sprintf("socket:[%d]", inode)
 	descriptors, _ := os.ReadDir(dir)
 	for _, descriptor := range descriptors {
@@ -79,8 +81,8 @@ func hasSocket(pid int, inode uint32) bool {
 	return false
 }
 
-// checkPeerInode tries the look-up on a connection of this program to an idle listener.
-func checkPeerInode(listener net.Listener) error {
+// Check tries the look-up on a connection of this program to an idle listener.
+func Check(listener net.Listener) error {
 	dialled, err := net.Dial("tcp", listener.Addr().String())
 	if err != nil {
 		return err
@@ -91,7 +93,7 @@ func checkPeerInode(listener net.Listener) error {
 		return err
 	}
 	defer accepted.Close()
-	if inode, err := peerInode(accepted); err != nil || !hasSocket(os.Getpid(), inode) {
+	if inode, err := PeerInode(accepted); err != nil || !IsOpenIn(os.Getpid(), inode) {
 		return fmt.Errorf("cannot tell which process owns a connection (inode %d, error %v): the kernel needs tcp_diag", inode, err)
 	}
 	return nil
