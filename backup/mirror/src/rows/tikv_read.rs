@@ -6,13 +6,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use client::{Attempt, Change, ChangeFeed, Extent, Failure, FeedOptions, KeyRange, LockPolicy, Region};
 use proto::cdcpb::event::Row;
-use proto::kvrpcpb::{self as kv, Context, KvPair};
+use proto::kvrpcpb::{self as kv, ApiVersion, Context, KvPair};
 
 use super::{Query, row_of};
 use crate::{Result, Side};
 
 /// A scan has a limit of keys and none of bytes, so the limit follows the sizes of the last page.
 const SCAN_KEYS_MAX: u32 = 4096;
+/// TiKV's default `storage.max-key-size`.
+const KEY_BYTES_MAX: usize = 8 << 10;
 
 impl Side {
     /// Returns the first keys of a range, and their rows at the query's timestamp. Raw ones are the present ones.
@@ -59,7 +61,7 @@ impl Side {
         pushed: &RefCell<Vec<u64>>,
     ) -> Attempt<Vec<KvPair>> {
         let context = Some(Context { resolved_locks: pushed.borrow().clone(), ..Default::default() });
-        let (start_key, end_key) = (part.start.clone(), part.end.clone());
+        let (start_key, end_key) = (part.start.clone(), scan_end(self.api, part));
         let request = kv::ScanRequest { context, start_key, end_key, limit, version, ..Default::default() };
         let found = self.send(region, &part.start, request).await?;
         let errors = found.pairs.iter().filter_map(|pair| pair.error.as_deref()).chain(found.error.as_ref());
@@ -115,5 +117,16 @@ impl Side {
         }
         let kept = newest.into_values().filter(|change| change.value.is_some() || change.commit_ts > query.ts);
         Ok((range, kept.map(row_of).collect()))
+    }
+}
+
+/// Under API V2, TiKV refuses a transactional scan whose bounds differ in their first byte, even from `x` to `y`. Such a
+/// scan ends above the longest key instead.
+fn scan_end(api: ApiVersion, part: &KeyRange) -> Bytes {
+    match part.start.first() {
+        Some(mode) if api == ApiVersion::V2 && part.end.first() != Some(mode) => {
+            std::iter::once(*mode).chain(std::iter::repeat_n(u8::MAX, KEY_BYTES_MAX)).collect()
+        }
+        _ => part.end.clone(),
     }
 }
