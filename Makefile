@@ -16,6 +16,7 @@ SUITE ?= all
 SOAK_FLAGS ?=
 SOAK_OPTIONS = $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(SOAK_FLAGS)
 FAULTS_FLAGS ?=
+MIRROR_FLAGS ?=
 TIDB_PORT ?= 4000
 TIDB_FLAGS ?=
 TIDB_changes := backup br_log_tpcc commands_log_tpcc ticdc_tpcc
@@ -108,7 +109,7 @@ console-test: build
 	scripts/console.sh
 
 ### Longer tests
-.PHONY: sim throttled-test cloud-test soak bitflips faults tiup-test fuzz dist-test audit
+.PHONY: sim throttled-test cloud-test soak bitflips faults mirror-test mirror-tikv-test tiup-test fuzz dist-test audit
 
 ## The simulator: explores new seeds for MINUTES (10), or N of them. `make sim SEED=42` replays one.
 ## SIM_FLAGS replaces the mixed plans by focused ones, such as `--random-plan --txn`.
@@ -137,6 +138,15 @@ bitflips:
 ## MINUTES (20), SEED, FAULTS_FLAGS (-h). Needs Go, and root for hung disks.
 faults:
 	scripts/faults.sh $(if $(MINUTES),-minutes $(MINUTES)) $(if $(SEED),-seed $(SEED)) $(FAULTS_FLAGS)
+
+## `basalt mirror` over a 60 ms link: client-go's bank through five switches under kills, and TPC-C through a trial and two switches.
+## MIRROR_FLAGS (--help). Needs Go.
+mirror-test:
+	scripts/mirror.sh $(MIRROR_FLAGS)
+
+## From a real TiKV to Basalt and back: the bank, raw API V2 and TPC-C. TIKV_SERVER is the path of tikv-server. MIRROR_FLAGS. Needs Go.
+mirror-tikv-test:
+	scripts/mirror.sh --tikv-server '$(or $(TIKV_SERVER),$(error set TIKV_SERVER to the path of tikv-server))' $(MIRROR_FLAGS)
 
 ## Rolling restarts with TiUP's requests, under client-go: no write may fail or wait over 1 s. ROUNDS (2). Needs Go, and an idle machine.
 tiup-test:

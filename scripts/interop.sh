@@ -4,6 +4,7 @@
 #
 # The server is cached in ${XDG_CACHE_HOME:-~/.cache}/basalt/pd-VERSION, so that only the first run builds it.
 # BASALT_STOCK_PD=FILE uses an existing server binary. `scripts/interop.sh build` runs no tests.
+# `scripts/interop.sh pd` builds only the server, and prints its path last.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
@@ -48,6 +49,11 @@ if [ -z "${BASALT_STOCK_PD:-}" ]; then
   if [ ! -x "$BASALT_STOCK_PD" ]; then
     step "build pd-server $pd_release" with_go_module "github.com/tikv/pd@$pd_version" "$pd_sum" build_pd
   fi
+fi
+
+if [ "${1:-}" = pd ]; then
+  echo "$BASALT_STOCK_PD"
+  exit 0
 fi
 
 export BASALT_CLIENT_GO=$BASALT_TARGET_DIR/interop

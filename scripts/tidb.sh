@@ -10,6 +10,7 @@
 #   workloads     sysbench, TPC-C, index creation, imports, CPU profiles and features
 #   backup        backup and restore, with br and with Basalt's commands
 #   authorization TiDB, br and TiCDC with their roles
+#   mirror        switches of `basalt mirror`; scripts/mirror.sh prepares and calls this
 #   bench         pushdown speed against unistore
 #   sysbench      sysbench's speed, optionally against another build
 #   cache         the memory that returns when SET CONFIG halves the block cache under load
@@ -87,9 +88,9 @@ run() {
 
 command=${1:-}
 case $command in
-  build | start | test | suite | realtikv | differential | workloads | backup | authorization | bench | sysbench | cache) shift ;;
+  build | start | test | suite | realtikv | differential | workloads | backup | authorization | mirror | bench | sysbench | cache) shift ;;
   *)
-    echo "usage: scripts/tidb.sh build|start|test|suite|realtikv|differential|workloads|backup|authorization|bench|sysbench|cache [OPTION...]" >&2
+    echo "usage: scripts/tidb.sh build|start|test|suite|realtikv|differential|workloads|backup|authorization|mirror|bench|sysbench|cache [OPTION...]" >&2
     exit 2
     ;;
 esac
@@ -115,7 +116,7 @@ case $command in
     BASALT_TIDB_SOURCE=$(go -C tests/tidb list -m -f '{{.Dir}}' "$module")
     export BASALT_TIDB_SOURCE
     ;;
-  workloads | backup)
+  workloads | backup | mirror)
     build_once "$BASALT_GO_TPC" "go-tpc $tpc_version" with_go_module "github.com/pingcap/go-tpc@$tpc_version" "$tpc_sum" build_tpc
     ;;
 esac

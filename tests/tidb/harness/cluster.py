@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Callable
 
 from .process import HOST, Failure, Process, free_port, is_listening, wait_until
 from .sql import Session
@@ -35,6 +35,8 @@ class Layout:
     unistore: bool = False
     pd_port: int = 0
     """The port of the first PD member; 0 picks a free one."""
+    listen_host: str = HOST
+    """PD and the nodes listen here, and still advertise `HOST`. A relay must forward to another host."""
     starts_tidb: bool = True
     tidb_server: Path | None = None
     """A program to run instead of the stock one."""
@@ -69,6 +71,7 @@ class Cluster:
         if layout.pd_port:
             self.pd_ports[0] = layout.pd_port
         self.status_ports = [] if layout.unistore else [free_port() for _ in range(layout.nodes)]
+        self.node_ports = [free_port() for _ in self.status_ports]
         self.pd_addresses = ",".join(f"{HOST}:{port}" for port in self.pd_ports)
         self.port = layout.tidb_port or free_port()
         self.tidb_status_port = free_port()
@@ -80,13 +83,15 @@ class Cluster:
         name = f"pd-{index}"
         members = ",".join(f"pd-{member}=http://{HOST}:{port}" for member, port in enumerate(self.pd_ports))
         command = [self.layout.basalt, "pd", "--name", name, "--data-dir", name, "--allow-buffered"]
-        command += ["--addr", f"{HOST}:{self.pd_ports[index]}", "--initial-cluster", members]
+        command += ["--addr", f"{self.layout.listen_host}:{self.pd_ports[index]}", "--initial-cluster", members]
         return Process(name, self.directory, command)
 
     def _node(self, index: int) -> Process:
         name, layout = f"node-{index}", self.layout
         command = [layout.basalt, "serve", "--pd", self.pd_addresses, "--data-dir", name, "--allow-buffered"]
-        command += ["--addr", f"{HOST}:{free_port()}", "--status-addr", f"{HOST}:{self.status_ports[index]}"]
+        port = self.node_ports[index]
+        command += ["--addr", f"{layout.listen_host}:{port}", "--advertise-addr", f"{HOST}:{port}"]
+        command += ["--status-addr", f"{HOST}:{self.status_ports[index]}"]
         # The processes share the CPUs, so a pinned or spinning core would take time from the others.
         command += ["--cores", str(layout.cores), "--no-pin", "--idle-spin-us", "0"]
         command += ["--config", layout.node_config] if layout.node_config else []
@@ -175,7 +180,9 @@ class Cluster:
 
 
 @contextmanager
-def running(layout: Layout, directory: Path | None = None, kind: type[Cluster] = Cluster) -> Iterator[Cluster]:
+def running(
+    layout: Layout, directory: Path | None = None, kind: Callable[[Layout, Path], Cluster] = Cluster
+) -> Iterator[Cluster]:
     """A started cluster, checked at the end of the block.
 
     Data in `directory` is reused and kept. Without one, a temporary directory stays only after a failure.

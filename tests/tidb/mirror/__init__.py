@@ -1,0 +1,1 @@
+"""Switches between two clusters with `basalt mirror`, under stock clients."""

@@ -1,0 +1,92 @@
+"""client-go from a real TiKV to Basalt and back."""
+
+from __future__ import annotations
+
+from argparse import Namespace
+from dataclasses import replace
+
+from harness.cluster import Layout
+from workloads.checks import expect
+
+from .clients import READ_ONLY, SPARE_KEYS, Bank, Load, act
+from .pair import Pair, paired
+
+
+def _there_and_back(pair: Pair) -> None:
+    tikv, basalt = pair.primary, pair.standby
+    books, raw_journals = Bank(pair), []
+    kinds_of_keys = 2 if pair.keyspace else 1
+
+    def connect_raw() -> list[Load]:
+        loads = [Load(pair, pair.primary, "raw-write")] if pair.keyspace else []
+        for load in loads:
+            load.advance(200)
+            raw_journals.append(load.journal)
+        return loads
+
+    def check_raw() -> None:
+        if raw_journals:
+            act(pair, pair.primary, "raw-check", *raw_journals)
+            pair.note("the raw keys have their values and TTLs")
+
+    raw = connect_raw()
+    act(pair, tikv, "fill")
+    pair.start()
+    auditor = Load(pair, basalt, "audit")
+    books.load.advance(200)
+    books.audit(auditor)
+    pair.verify()
+
+    act(pair, tikv, "delete-range")
+    expect("the keys that differ after a range delete", pair.differing_keys(), kinds_of_keys * SPARE_KEYS)
+    pair.expect_refusal("add --clients-stopped", "switch")
+    pair.expect_refusal("needs a clean comparison", "switch", "--clients-stopped")
+    expect("the repaired keys", pair.verify_for_switch(), kinds_of_keys * SPARE_KEYS)
+    pair.expect_refusal("a client still writes", "switch", "--clients-stopped")
+    for load in books.load, *raw:
+        load.advance()
+        load.stop()
+    switched_at = pair.switch("--clients-stopped")
+    act(pair, basalt, "count", 0)
+    check_raw()
+
+    books.follow(switched_at)
+    raw = connect_raw()
+    act(pair, basalt, "fill")
+    pair.runner.kill()
+    books.load.advance()
+    pair.runner.start()
+    pair.verify()
+    act(pair, tikv, "count", SPARE_KEYS)
+    act(pair, basalt, "delete-range")
+    pair.catch_up()
+    pair.expect_refusal("needs a clean comparison", "switch")
+    expect("the repaired keys", pair.verify_for_switch(), 0)
+    switched_at = pair.switch()
+    for load in books.load, *raw:
+        load.wait_for_error(READ_ONLY)
+        load.stop()
+    act(pair, tikv, "count", 0)
+    check_raw()
+
+    books.follow(switched_at)
+    for load in books.load, *connect_raw():
+        load.stop()
+    books.audit(auditor)
+    auditor.stop()
+    pair.note(f"the total held in all {len(auditor.entries())} audits of Basalt")
+    pair.verify()
+    books.check(tikv, basalt)
+    pair.stop()
+    check_raw()
+
+
+def bank(layout: Layout, options: Namespace) -> None:
+    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True) as pair:
+        _there_and_back(pair)
+
+
+def api_v2(layout: Layout, options: Namespace) -> None:
+    """The bank and raw keys with TTLs, in a keyspace."""
+    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True, is_api_v2=True) as pair:
+        _there_and_back(pair)
