@@ -60,10 +60,9 @@ def _trial(pair: Pair, database: Database) -> None:
         session.execute(f"alter table {database.table} add index trial ({database.columns['trial']})")
         session.execute("drop table scrap_1")
     pair.standby.tidb.stop()
-    removed = pair.call("rewind")["removed"]
-    if not removed:
-        raise Failure("the rewind has removed nothing")
-    pair.note(f"the rewind has removed {removed} versions and locks of the trial")
+    pair.call("rewind")
+    pair.note("the trial is rewound")
+    pair.verify()
 
 
 def _repair(pair: Pair, database: Database) -> None:

@@ -37,11 +37,15 @@ def _there_and_back(pair: Pair) -> None:
     books.audit(auditor)
     pair.verify()
 
+    # A comparison also counts the raw keys in flight, if they are in a page that has a lasting difference.
+    for load in raw:
+        load.stop()
     act(pair, tikv, "delete-range")
     expect("the keys that differ after a range delete", pair.differing_keys(), kinds_of_keys * SPARE_KEYS)
     pair.expect_refusal("add --clients-stopped", "switch")
     pair.expect_refusal("needs a clean comparison", "switch", "--clients-stopped")
     expect("the repaired keys", pair.verify_for_switch(), kinds_of_keys * SPARE_KEYS)
+    raw = connect_raw()
     pair.expect_refusal("a client still writes", "switch", "--clients-stopped")
     for load in books.load, *raw:
         load.advance()

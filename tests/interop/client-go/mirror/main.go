@@ -123,11 +123,12 @@ func repeat(count int, step func(ctx context.Context, worker int) error) {
 		go func() {
 			defer group.Done()
 			for running.Err() == nil {
-				ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
+				// The context outlasts the step, or client-go would not release the locks of a failed transaction.
+				ctx, cancel := context.WithCancel(context.Background())
+				time.AfterFunc(requestTimeout, cancel)
 				if err := step(ctx, worker); err != nil {
 					fmt.Printf("%s failed: %.300v\n", time.Now().Format(time.StampMilli), err)
 				}
-				cancel()
 				time.Sleep(pause)
 			}
 		}()
