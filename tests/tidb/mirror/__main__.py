@@ -11,7 +11,14 @@ from harness.process import Failure
 from . import basalts, sql, with_tikv
 
 BETWEEN_BASALTS = {"bank": basalts.bank, "sql": sql.between_basalts}
-WITH_TIKV = {"tikv_bank": with_tikv.bank, "tikv_api_v2": with_tikv.api_v2, "tikv_sql": sql.with_tikv}
+WITH_TIKV = {
+    "tikv_bank": with_tikv.bank,
+    "tikv_api_v2": with_tikv.api_v2,
+    "tikv_lost": with_tikv.tikv_lost,
+    "tikv_promoted": with_tikv.basalt_lost,
+    "tikv_raw_v1": with_tikv.raw_v1,
+    "tikv_sql": sql.with_tikv,
+}
 SCENARIOS = BETWEEN_BASALTS | WITH_TIKV
 
 
@@ -20,7 +27,7 @@ def parse_options() -> argparse.Namespace:
     parser.prog = "scripts/mirror.sh"
     add = parser.add_argument
     add("scenarios", nargs="*", help=f"any of {', '.join(SCENARIOS)}; by default, those with TiKV or those without")
-    add("--tikv-server", type=cli.absolute, help="a TiKV binary, which runs the first primary")
+    add("--tikv-server", type=cli.absolute, help="a TiKV binary, which runs the near cluster")
     add("--round-trip-ms", type=int, default=60, help="of the link between the mirror and the second cluster")
     add("--warehouses", type=int, default=1, help="size of TPC-C; 0 runs a small bank in SQL instead")
     add("--seed", type=int, default=1, help="seed of the choice of nodes to kill")

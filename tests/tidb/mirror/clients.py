@@ -62,6 +62,10 @@ class Load:
     def wait_for_error(self, error: str) -> None:
         self.process.wait_until(f"to be told {error!r}", lambda: self.has_seen(error), PROGRESS_SECONDS)
 
+    def kill(self) -> None:
+        self._pair.loads.remove(self.process)
+        self.process.kill()
+
     def stop(self) -> None:
         self.process.check_alive()
         self._pair.loads.remove(self.process)
@@ -93,6 +97,14 @@ class Bank:
         self._check_commits(switched_at)
         self._switched_at = switched_at
         self.connect()
+
+    def follow_promotion(self, frontier: int) -> int:
+        """Gives the transfers after the frontier up, and returns their number."""
+        receipts = self.load.entries()
+        kept = [receipt for receipt in receipts if receipt["commit_ts"] <= frontier]
+        self.load.journal.write_text("".join(f"{json.dumps(receipt)}\n" for receipt in kept))
+        self.follow(frontier)
+        return len(receipts) - len(kept)
 
     def _check_commits(self, last: int) -> None:
         for receipt in self.load.entries():

@@ -13,6 +13,8 @@ from harness.process import HOST, Failure, Process, free_port
 BEHIND_RELAY = "127.0.0.2"
 KEYSPACE = "shop"
 START_SECONDS = 600
+# The settings of the section `storage` for each API version.
+STORAGE = {"V1": {}, "V1TTL": {"enable-ttl": "true"}, "V2": {"api-version": "2", "enable-ttl": "true"}}
 
 
 def go_program(name: str) -> Path:
@@ -46,8 +48,8 @@ class FarCluster(Cluster):
 class TikvCluster(Cluster):
     """One TiKV node under the stock PD. `check` fails if either has ended."""
 
-    def __init__(self, layout: Layout, directory: Path, server: Path, is_api_v2: bool) -> None:
-        self._server, self._is_api_v2 = server, is_api_v2
+    def __init__(self, layout: Layout, directory: Path, server: Path, api: str) -> None:
+        self._server, self._api = server, api
         super().__init__(replace(layout, nodes=1, pds=1), directory)
 
     def _config(self, name: str, lines: list[str]) -> Path:
@@ -59,7 +61,7 @@ class TikvCluster(Cluster):
         # With the default lease, a busy machine costs the only member its leadership.
         lines = ["lease = 30", "[dashboard]", "enable-telemetry = false", "[pd-server]", 'dashboard-address = "none"']
         lines += ["[replication]", "max-replicas = 1", "[schedule]", "low-space-ratio = 0.999"]
-        lines += ["[keyspace]", f'pre-alloc = ["{KEYSPACE}"]'] if self._is_api_v2 else []
+        lines += ["[keyspace]", f'pre-alloc = ["{KEYSPACE}"]'] if self._api == "V2" else []
         command = [os.environ["BASALT_STOCK_PD"], "--name", "pd", "--data-dir", "pd"]
         command += ["--client-urls", f"http://{self.pd_addresses}", "--peer-urls", f"http://{HOST}:{free_port()}"]
         return Process("stock-pd", self.directory, [*command, "--config", self._config("pd", lines)])
@@ -67,7 +69,7 @@ class TikvCluster(Cluster):
     def _node(self, index: int) -> Process:
         lines = ['storage.block-cache.capacity = "512MiB"', "storage.reserve-space = 0"]
         lines += ["storage.reserve-raft-space = 0", "rocksdb.max-open-files = 4096", "raftdb.max-open-files = 4096"]
-        lines += ["storage.api-version = 2", "storage.enable-ttl = true"] if self._is_api_v2 else []
+        lines += [f"storage.{key} = {value}" for key, value in STORAGE[self._api].items()]
         command = [self._server, "--pd", self.pd_addresses, "--data-dir", "tikv"]
         command += ["--addr", f"{HOST}:{self.node_ports[index]}", "--status-addr", f"{HOST}:{self.status_ports[index]}"]
         return Process("tikv", self.directory, [*command, "--config", self._config("tikv", lines)])

@@ -16,7 +16,7 @@ from harness.cluster import Cluster, Layout, running
 from harness.process import Failure, Process, wait_until
 from workloads.checks import expect
 
-from .clusters import KEYSPACE, FarCluster, TikvCluster
+from .clusters import KEYSPACE, STORAGE, FarCluster, TikvCluster
 
 COMMAND_SECONDS = 1800
 CATCH_UP_SECONDS = 1800
@@ -32,7 +32,7 @@ def result_of(command: Process) -> Any:
 
 
 class Pair(ExitStack):
-    """The logs of the commands and the clients are in the directory of the near cluster, which is the first primary."""
+    """The logs of the commands and the clients are in the directory of the near cluster, the first `primary`."""
 
     def __init__(self, near: Cluster, far: FarCluster, keyspace: str) -> None:
         super().__init__()
@@ -126,10 +126,13 @@ class Pair(ExitStack):
             self.check_alive()
             time.sleep(2)
         result = result_of(command)
-        self.primary, self.standby = self.standby, self.primary
+        self.swap()
         pause = result["pause_seconds"]
         self.note("the switch had finished" if pause is None else f"switched, with a pause of {pause:.2f} s")
         return int(result["frontier"])
+
+    def swap(self) -> None:
+        self.primary, self.standby = self.standby, self.primary
 
     def stop(self) -> None:
         self.call("stop")
@@ -138,13 +141,13 @@ class Pair(ExitStack):
 
 
 @contextmanager
-def paired(layout: Layout, options: Namespace, has_tikv: bool = False, is_api_v2: bool = False) -> Iterator[Pair]:
+def paired(layout: Layout, options: Namespace, has_tikv: bool = False, api: str = "V1") -> Iterator[Pair]:
     """Two started clusters without TiDB and without a mirror. No server may end by itself."""
-    api = {"BASALT_STORAGE__API_VERSION": "2", "BASALT_STORAGE__ENABLE_TTL": "true"} if is_api_v2 else {}
-    layout = replace(layout, starts_tidb=False, node_environment=api)
-    near_kind = partial(TikvCluster, server=options.tikv_server, is_api_v2=is_api_v2) if has_tikv else Cluster
+    settings = {f"BASALT_STORAGE__{key.upper().replace('-', '_')}": value for key, value in STORAGE[api].items()}
+    layout = replace(layout, starts_tidb=False, node_environment=settings)
+    near_kind = partial(TikvCluster, server=options.tikv_server, api=api) if has_tikv else Cluster
     far_kind = partial(FarCluster, round_trip_ms=options.round_trip_ms)
     with ExitStack() as stack:
         near, far = (stack.enter_context(running(layout, kind=kind)) for kind in (near_kind, far_kind))
-        yield stack.enter_context(Pair(near, far, KEYSPACE if is_api_v2 else ""))
+        yield stack.enter_context(Pair(near, far, KEYSPACE if api == "V2" else ""))
         far.check_link()

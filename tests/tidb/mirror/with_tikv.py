@@ -1,4 +1,4 @@
-"""client-go from a real TiKV to Basalt and back."""
+"""client-go between a real TiKV and Basalt."""
 
 from __future__ import annotations
 
@@ -64,8 +64,14 @@ def _there_and_back(pair: Pair) -> None:
     act(pair, tikv, "count", SPARE_KEYS)
     act(pair, basalt, "delete-range")
     pair.catch_up()
+    act(pair, tikv, "count", 0)
+    # A forgotten client of the standby.
+    act(pair, tikv, "fill")
     pair.expect_refusal("needs a clean comparison", "switch")
-    expect("the repaired keys", pair.verify_for_switch(), 0)
+    for load in raw:
+        load.stop()
+    expect("the repaired keys", pair.verify_for_switch(), kinds_of_keys * SPARE_KEYS)
+    raw = connect_raw()
     switched_at = pair.switch()
     for load in books.load, *raw:
         load.wait_for_error(READ_ONLY)
@@ -92,5 +98,56 @@ def bank(layout: Layout, options: Namespace) -> None:
 
 def api_v2(layout: Layout, options: Namespace) -> None:
     """The bank and raw keys with TTLs, in a keyspace."""
-    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True, is_api_v2=True) as pair:
+    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True, api="V2") as pair:
         _there_and_back(pair)
+
+
+def tikv_lost(layout: Layout, options: Namespace) -> None:
+    """The TiKV cluster dies under load, and Basalt is promoted."""
+    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True) as pair:
+        books = Bank(pair)
+        pair.start()
+        books.load.advance(200)
+        pair.catch_up()
+        pair.check_alive()
+        pair.primary.stop(is_graceful=False)
+        books.load.kill()
+        frontier = pair.call("promote")["frontier"]
+        pair.swap()
+        pair.note(f"the promotion has lost {books.follow_promotion(frontier)} transfers after its frontier")
+        books.load.stop()
+        books.check(pair.primary)
+
+
+def basalt_lost(layout: Layout, options: Namespace) -> None:
+    """An empty TiKV gets a first copy, and is promoted. It has whole transactions only if the clients had stopped."""
+    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True) as pair:
+        pair.swap()
+        books = Bank(pair)
+        pair.start()
+        books.load.advance(200)
+        pair.verify()
+        books.load.stop()
+        pair.catch_up()
+        for server in pair.primary.pds + pair.primary.nodes:
+            server.kill()
+        pair.expect_refusal("add --force", "promote")
+        frontier = pair.call("promote", "--force")["frontier"]
+        pair.swap()
+        expect("the lost transfers", books.follow_promotion(frontier), 0)
+        books.load.stop()
+        books.check(pair.primary)
+
+
+def raw_v1(layout: Layout, options: Namespace) -> None:
+    """`mirror copy` of raw keys with TTLs, from a TiKV and to another."""
+    for is_from_tikv in True, False:
+        with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True, api="V1TTL") as pair:
+            if not is_from_tikv:
+                pair.swap()
+            load = Load(pair, pair.primary, "raw-write")
+            load.advance(500)
+            load.stop()
+            pair.expect_refusal("use `basalt mirror copy`", "start")
+            pair.note(f"copied {'from' if is_from_tikv else 'to'} TiKV: {pair.call('copy')}")
+            act(pair, pair.standby, "raw-check", load.journal)

@@ -46,22 +46,24 @@ const (
 	requestTimeout = 20 * time.Second
 )
 
-// clients are those of one cluster. Only API V2 has a raw one.
+// clients are those of one cluster. Under API V1, a cluster has either kind of keys, and so only one is set.
 type clients struct {
 	txn *txnkv.Client
 	raw *rawkv.Client
 }
 
-func connect(pd []string, keyspace string) (c clients) {
+func connect(pd []string, keyspace string, isRaw bool) (c clients) {
 	var err error
-	if keyspace == "" {
+	if keyspace == "" && isRaw {
+		c.raw, err = rawkv.NewClientWithOpts(context.Background(), pd)
+	} else if keyspace == "" {
 		c.txn, err = txnkv.NewClient(pd)
 	} else {
 		c.raw, err = rawkv.NewClientWithOpts(context.Background(), pd, rawkv.WithAPIVersion(kvrpcpb.APIVersion_V2), rawkv.WithKeyspace(keyspace))
 		check.Must(err, "a raw client")
 		c.txn, err = txnkv.NewClient(pd, txnkv.WithAPIVersion(kvrpcpb.APIVersion_V2), txnkv.WithKeyspace(keyspace))
 	}
-	check.Must(err, "a transactional client")
+	check.Must(err, "a client")
 	return c
 }
 
@@ -77,7 +79,8 @@ func main() {
 	check.Must(err, "a logger")
 	log.ReplaceGlobals(logger, properties)
 
-	c, ctx, action := connect(strings.Split(flag.Arg(0), ","), *keyspace), context.Background(), flag.Arg(1)
+	ctx, action := context.Background(), flag.Arg(1)
+	c := connect(strings.Split(flag.Arg(0), ","), *keyspace, strings.HasPrefix(action, "raw-"))
 	number := func() int {
 		number, err := strconv.Atoi(flag.Arg(2))
 		check.Must(err, "the argument")
