@@ -34,6 +34,8 @@ pub(super) struct Subscription {
     /// The commit timestamps, or `None` for rollbacks, that have overtaken their prewrites. TiKV sends live rows while
     /// it still scans the locks.
     early_outcomes: BTreeMap<(u64, Bytes), Option<u64>>,
+    /// The highest generation of each pipelined prewrite until then. The scan's may follow a later one.
+    early_generations: BTreeMap<(u64, Bytes), u64>,
 }
 
 impl Subscription {
@@ -53,6 +55,7 @@ impl Subscription {
             needs_scan: false,
             prewrites,
             early_outcomes: BTreeMap::new(),
+            early_generations: BTreeMap::new(),
         }
     }
 
@@ -91,6 +94,13 @@ impl Subscription {
             LogType::Prewrite => {
                 let change = copy(row);
                 let id = (row.start_ts, change.key.clone());
+                if !self.is_initialized && row.generation > 0 {
+                    let highest = self.early_generations.entry(id.clone()).or_default();
+                    if row.generation < *highest {
+                        return Ok(None);
+                    }
+                    *highest = row.generation;
+                }
                 match self.early_outcomes.remove(&id) {
                     Some(Some(commit_ts)) => Change { commit_ts, ..change },
                     Some(None) => return Ok(None),
@@ -113,6 +123,7 @@ impl Subscription {
             LogType::Initialized => {
                 // The scan has found no lock of these, and so has sent their committed versions.
                 self.early_outcomes.clear();
+                self.early_generations.clear();
                 self.is_initialized = true;
                 return Ok(None);
             }
