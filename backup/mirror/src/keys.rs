@@ -1,7 +1,7 @@
 //! The ranges that a mirror covers, and sets of ranges.
 
 use client::KeyRange;
-use pd_client::StoredRange;
+use pd_client::{MirrorGap, StoredRange};
 use proto::kvrpcpb::ApiVersion;
 
 /// Under API V2 the raw keys. Under V1, TiKV's feed takes these for raw keys too, and drops their rows.
@@ -48,6 +48,13 @@ pub(crate) fn to_stored(KeyRange { start, end }: KeyRange) -> StoredRange {
 
 pub(crate) fn from_stored(StoredRange { start, end }: &StoredRange) -> KeyRange {
     KeyRange { start: start.clone(), end: end.clone() }
+}
+
+/// Returns the user keys of a gap. That of an import starts at a version of its first key.
+pub(crate) fn of_gap(gap: &MirrorGap) -> Option<KeyRange> {
+    let KeyRange { start, end } = from_stored(&gap.range);
+    let length = base::codec::decode_memcomparable(&start).map_or(start.len(), |(_, used)| used);
+    KeyRange { start: start.slice(..length), end }.user_keys()
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ pub(crate) fn of_route(request: &HttpRequest, path: &[&str]) -> Option<Input> {
         (_, ["pd", "api", "v2", "affinity-groups", rest @ ..]) => return affinity_groups(request, rest),
         // `pd-ctl` sends it. There are no keyspace groups to refresh.
         ("GET", ["pd", "api", "v2", "keyspaces", ..]) => Input::query(&[("force_refresh_group_id", Param::Switch)]),
-        ("POST", ["pd", "api", "v2", "keyspaces"]) => fields(&[("name", Text), ("config", STRINGS)]),
+        ("POST", ["pd", "api", "v2", "keyspaces"]) => fields(&[("name", Text), ("config", STRINGS), ("id", Any)]),
         ("PUT", ["pd", "api", "v2", "keyspaces", _, "state"]) => fields(&[("state", Text)]),
         ("PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => {
             fields(&[("config", STRINGS), ("preconditions", STRINGS)])

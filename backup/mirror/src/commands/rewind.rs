@@ -54,7 +54,7 @@ pub fn export<'a>(
             Box::pin(export_range((former, &fenced), range, (since, options), sink)).await?;
         }
         let (_, gaps) = former.retry("read the gaps", async || Ok(former.pd.mirror_record_and_gaps().await?)).await?;
-        let ranges = keys::union(gaps.iter().filter_map(|gap| keys::from_stored(&gap.range).user_keys()));
+        let ranges = keys::union(gaps.iter().filter_map(keys::of_gap));
         ranges.into_iter().map(Lost::Range).try_for_each(sink).map(|()| true)
     })
 }

@@ -9,7 +9,6 @@ use client::KeyRange;
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::kvrpcpb::ApiVersion;
 use proto::{ClusterLevels, Level};
-use serde_json::Value;
 
 use crate::roles::finish_rewinding;
 use crate::rows::Query;
@@ -129,9 +128,7 @@ async fn check([source, target]: [&Side; 2], stopped_stores: &[u64]) -> Result<(
 /// An older node or PD would ignore the cluster's role.
 async fn check_release(side: &Side) -> Result<()> {
     let stores = side.retry("list the stores", async || Ok(side.pd.stores().await?)).await?;
-    let status =
-        side.retry("read PD's status", async || side.call_pd("GET", "/pd/api/v1/status", &Value::Null).await).await?;
-    if status["basalt_supported_level"].as_u64() < Some(Level::V0_4.0.into()) {
+    if !side.has_mirror_pd().await? {
         return Err(Error::Refused(format!(
             "{side} has the stock PD or an older release; a mirror needs `basalt pd` 0.4.0"
         )));

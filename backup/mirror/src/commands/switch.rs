@@ -170,7 +170,7 @@ async fn drain(pair: &Pair<'_>, fenced: &MirrorRecord, options: &SwitchOptions) 
         wait::frontier(target, fenced.epoch, ts, options.timeout).await
     };
     // Once the frontier has passed the fence, no lock is left. The commits of those locks are below the next timestamp.
-    let (first, ()) = try_join(catch_up(), pd_state::copy_keyspaces(source, target)).await?;
+    let (first, _) = try_join(catch_up(), Box::pin(pd_state::copy(source, target))).await?;
     if source.is_tikv {
         executor::sleep(SILENCE).await;
     }

@@ -41,13 +41,17 @@ pub(crate) async fn open(
     // The hold of the standby is still in force, and the next `run` renews it.
     let held_at = if standby.is_tikv { opened_at } else { demoted.frontier };
     drop(join(standby.reload_all(&opened, PUSH_TIMEOUT), standby.hold_gc(held_at, opened.gc_hold_s)).await);
+    if standby.is_tikv && standby.has_mirror_pd().await? {
+        executor::sleep(TIKV_RENEWAL).await;
+    }
     Ok(opened)
 }
 
 /// Makes a TiKV ready for clients whose last timestamp was `ts`.
 pub(super) async fn prepare_tikv(side: &Side, ts: u64) -> Result<()> {
     let body = json!({ "tso": ts.to_string(), "force-use-larger": true });
-    if side.timestamp().await? < ts {
+    // `basalt pd` takes the timestamp from the record.
+    if side.timestamp().await? < ts && !side.has_mirror_pd().await? {
         side.retry("raise the timestamps", async || side.call_pd("POST", "/pd/api/v1/admin/reset-ts", &body).await)
             .await?;
     }

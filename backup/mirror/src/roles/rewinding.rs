@@ -47,7 +47,7 @@ pub(crate) async fn finish_rewinding(
     let record = settle(side, seen).await?;
     let mut rewound = if side.is_tikv { Rewound::default() } else { remove_above(side, &record, progress).await? };
     let (_, gaps) = side.retry("read the gaps", async || Ok(side.pd.mirror_record_and_gaps().await?)).await?;
-    let gaps = gaps.iter().filter(|_| !side.is_tikv).filter_map(|gap| keys::from_stored(&gap.range).user_keys());
+    let gaps = gaps.iter().filter(|_| !side.is_tikv).filter_map(keys::of_gap);
     rewound.changed = keys::coarsen(&keys::union(rewound.changed.into_iter().chain(gaps)), RANGES_MAX);
     rewound.frontier = record.frontier;
     if record.next_role == MirrorRole::Standby {
@@ -72,7 +72,9 @@ async fn settle(side: &Side, seen: &MirrorRecord) -> Result<MirrorRecord> {
             .update(&record, |record| MirrorRecord { frontier: 0, checkpoint: now, pending: pending.clone(), ..record })
             .await?;
     }
-    side.update(&record, |record| MirrorRecord { awaits_stores: false, ..record }).await
+    // The cluster may have had writes of its own. A transaction that has read those must not go on in another history.
+    let readable_from = if record.awaits_stores { side.timestamp().await? } else { 0 }.max(record.readable_from);
+    side.update(&record, |record| MirrorRecord { awaits_stores: false, readable_from, ..record }).await
 }
 
 async fn remove_above(side: &Side, record: &MirrorRecord, progress: &dyn Progress) -> Result<Rewound> {

@@ -21,14 +21,13 @@ pub(super) fn shorten(mut text: String) -> String {
     text
 }
 
-/// Keeps the claim, and shows the progress of a copy and what holds the feeds up.
+/// Keeps the claim, and shows what holds the feeds up.
 pub(super) async fn beat(session: &Session<'_>, obstacle: &RefCell<Option<String>>) -> Result<Infallible> {
     loop {
         executor::sleep(HEARTBEAT_INTERVAL).await;
         let change = |record: MirrorRecord| MirrorRecord {
             heartbeat: record.heartbeat.wrapping_add(1),
             obstacle: obstacle.borrow().clone().map_or(record.obstacle.clone(), shorten),
-            copied_regions: (session.copied_regions.get(), record.copied_regions.1),
             ..record
         };
         session.update(change).await?;

@@ -67,7 +67,6 @@ impl<'a> Copy<'a> {
         for range in ranges {
             total += source.count_regions(&range.encode()).await.map_err(|error| source.error(error))?;
         }
-        // A total also marks that the copy has begun.
         let total = total.max(1);
         progress.start(if is_first { "copying" } else { "comparing" }, total, Unit::Regions);
         progress.advance(done);

@@ -15,7 +15,7 @@ pub(super) fn advance(mut record: MirrorRecord, checkpoint: u64, complete_from: 
         return record;
     }
     if record.frontier == 0 {
-        (record.readable_from, record.skipped) = (checkpoint, Vec::new());
+        (record.readable_from, record.skipped) = (checkpoint.max(record.readable_from), Vec::new());
     } else if record.complete_from > record.frontier {
         record.skipped.push((record.frontier, checkpoint));
     }

@@ -60,7 +60,7 @@ impl Publisher<'_> {
             return Ok(false);
         }
         let mut stale = self.apply_deletes(ts).await?;
-        stale.extend(due.iter().filter_map(|gap| keys::from_stored(&gap.range).user_keys()));
+        stale.extend(due.iter().copied().filter_map(keys::of_gap));
         let mut is_skipped = !stale.is_empty();
         reconcile::ranges(session, keys::union(stale), ts).await?;
         let mut last_commit = self.follower.last_commit.get();
@@ -85,6 +85,8 @@ impl Publisher<'_> {
         let change = |record: MirrorRecord| {
             let record =
                 MirrorRecord { pending: pending.clone(), last_commit: record.last_commit.max(last_commit), ..record };
+            let record =
+                MirrorRecord { copied_regions: (session.copied_regions.get(), record.copied_regions.1), ..record };
             let advanced = frontier::advance(record, ts, complete_from);
             MirrorRecord { own_ts: if advanced.position() == ts { own_ts } else { advanced.own_ts }, ..advanced }
         };

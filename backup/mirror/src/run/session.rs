@@ -140,7 +140,8 @@ impl<'a> Session<'a> {
         let has_begun = record.pending != [Default::default()] || record.copied_regions.1 > 0;
         let is_new = !has_begun || !is_intact;
         if has_begun && !is_intact {
-            self.progress.note("warning: GC has removed changes that the standby lacks, so all data is compared again");
+            let (side, since) = (if checkpoint < collected { target } else { source }, backup::Moment(checkpoint));
+            self.progress.note(&format!("warning: GC on {side} has passed {since}, so all data is compared again"));
         }
         if is_new {
             checkpoint = checkpoint.max(collected).max(now);
@@ -152,8 +153,17 @@ impl<'a> Session<'a> {
         // Rows that an earlier session has added may have been deleted since, unseen.
         let is_first_copy = record.is_first_copy && (!is_new || !has_begun);
         let pending = if is_new { vec![Default::default()] } else { record.pending };
-        self.update(|record| MirrorRecord { frontier, checkpoint, pending: pending.clone(), is_first_copy, ..record })
-            .await
+        // A total marks that the copy has begun, which it does with the first row of a feed.
+        let copied_regions = if is_new { (0, 1) } else { record.copied_regions };
+        let change = |record| MirrorRecord {
+            frontier,
+            checkpoint,
+            pending: pending.clone(),
+            is_first_copy,
+            copied_regions,
+            ..record
+        };
+        self.update(change).await
     }
 
     /// Tries to leave the cause of a failure in the record. Returns whether the session was superseded.

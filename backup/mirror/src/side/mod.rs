@@ -104,6 +104,13 @@ impl Side {
         Client::data_stores(self).await.map_err(|error| self.error(error))
     }
 
+    /// Returns whether PD acts on the mirror's record. The stock PD only stores it.
+    pub(crate) async fn has_mirror_pd(&self) -> Result<bool> {
+        let get = async || self.call_pd("GET", "/pd/api/v1/status", &serde_json::Value::Null).await;
+        Ok(self.retry("read PD's status", get).await?["basalt_supported_level"].as_u64()
+            >= Some(proto::Level::V0_4.0.into()))
+    }
+
     /// Refuses a change that would leave the cluster's log backup without some of its versions.
     pub(crate) async fn check_no_log_backup(&self) -> Result<()> {
         match self.retry("read the log backup task", async || Ok(self.pd.log_task().await?)).await? {

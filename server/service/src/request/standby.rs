@@ -22,6 +22,18 @@ impl Request {
         self.service.host.admit_write(intent).map_err(CommandError::Request)
     }
 
+    /// Checks that a transaction has read the data as of `start_ts`, so that its conflicts are those after that.
+    #[inline]
+    pub(crate) fn check_snapshot(&self, start_ts: TimeStamp) -> Outcome<()> {
+        let gate = &self.service.host.node.resources.mirror;
+        if gate.view().is_some_and(|view| start_ts.0 < view.readable_from || gate.read_ts(start_ts) != start_ts) {
+            let message =
+                format!("the mirror has changed this cluster's data as of {start_ts}; begin a new transaction");
+            return Err(CommandError::Request(message));
+        }
+        Ok(())
+    }
+
     /// Returns the timestamp of the data that a read at `ts` gets.
     #[inline]
     pub(crate) fn read_ts(&self, ts: TimeStamp) -> TimeStamp {

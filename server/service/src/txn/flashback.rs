@@ -160,8 +160,9 @@ impl Request {
         work: Flashback,
     ) -> Outcome<kv::FlashbackToVersionResponse> {
         // A mirror's feed may have passed the commit timestamp before the region was closed.
-        let (host, region) = (self.service.host.clone(), self.shard(context)?.region(context)?);
-        let range = <[_; 2]>::from(source.within(&region)).map(Bytes::copy_from_slice).into();
+        let (host, region) =
+            (self.service.host.clone(), self.shard(context)?.region_by_id(RegionId(context.region_id)));
+        let range = <[_; 2]>::from(source.within(&region.unwrap_or_default())).map(Bytes::copy_from_slice).into();
         unmirrored(&host, range, Box::pin(self.run_flashback(context, start_ts, source, work)), |_| true).await?;
         shard::admin::finish_flashback(&*self.shard(context)?, context, start_ts).await?;
         self.service.flashback_closures.borrow_mut().remove(&(start_ts, RegionId(context.region_id)));

@@ -189,6 +189,7 @@ impl Request {
         concurrency.validate_ts(host, raises_max_ts_to).await?;
         self.check_stored_ts(stored_ts).await?;
         let _permit = self.admit_write(if locking_txn.is_some() { WriteIntent::New } else { WriteIntent::Finish })?;
+        locking_txn.map_or(Ok(()), |start_ts| self.check_snapshot(start_ts))?;
         host.write_permits.record_ts(stored_ts);
         let bug = self.injected_bug(context);
         let encode = move || {
