@@ -83,16 +83,19 @@ impl ChangeFeeds {
     pub(super) fn check_transactions(&self, txns: &[Txn]) {
         let mut commits = BTreeMap::new();
         for (txn, commit_ts) in txns.iter().filter_map(|txn| Some((txn, txn.commit_ts()?))) {
-            commits.extend(txn.writes.iter().map(|(key, value)| ((commit_ts, key.clone()), value.clone())));
+            commits.extend(
+                txn.writes.iter().map(|(key, value)| ((commit_ts, key.clone()), (txn.start_ts, value.clone()))),
+            );
         }
         for feed in self.finished.borrow().iter().filter(|feed| feed.range.start == checkers::keys::FIRST) {
             let (mut received, mut values) = (feed.changes.iter(), BTreeMap::new());
-            for ((commit_ts, key), value) in commits.clone().into_iter().take_while(|((ts, _), _)| *ts <= feed.resolved)
+            for ((commit_ts, key), (start_ts, value)) in
+                commits.clone().into_iter().take_while(|((ts, _), _)| *ts <= feed.resolved)
             {
                 let old_value = values.insert(key.clone(), value.clone()).flatten().unwrap_or_default();
                 assert_eq!(
                     received.next(),
-                    Some(&Change { commit_ts, key, value, old_value, ..Change::default() }),
+                    Some(&Change { commit_ts, start_ts, key, value, old_value, ..Change::default() }),
                     "a feed differs"
                 );
             }

@@ -411,7 +411,9 @@ impl Cluster {
                 false => 4,
             };
             config.cores = self.prng.range(1, most + 1) as usize;
-            config.shard.poses_as_old_release = self.plan.is_mixed() && self.prng.one_in(20);
+            // A mirror refuses such a store.
+            config.shard.poses_as_old_release =
+                self.plan.is_mixed() && self.prng.one_in(20) && !self.plan.has(Feature::Mirror);
             if config.shard.poses_as_old_release {
                 base::rare::reached("store of an older release");
             }

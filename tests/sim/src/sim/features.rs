@@ -118,6 +118,8 @@ features! {
     Runbooks 25,
     /// An administrator changes the caches, rate limits, split sizes and lock modes of running nodes.
     SettingChanges 30,
+    /// A mirror follows the cluster, and later switches between the two. The other cluster may pose as TiKV.
+    Mirror 20,
 }
 
 impl Feature {
@@ -134,7 +136,9 @@ impl Feature {
             Feature::Ttl | Feature::DeletingSwaps => others.has(Raw),
             Feature::HotScans => others.has(Tables),
             Feature::Keyspaces | Feature::IndexLookups => others.has(ApiV2) && others.has(Tables),
-            Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup => others.has(ApiV2) || !others.has(Raw),
+            Feature::Gc | Feature::ChangeFeeds | Feature::LogBackup | Feature::Mirror => {
+                others.has(ApiV2) || !others.has(Raw)
+            }
             Feature::NodeGc | Feature::CarelessGc => others.has(Feature::Gc),
             Feature::Imports | Feature::Backups => others.has(Raw) || others.has(Tables),
             Feature::Flashback | Feature::DestroyRange | Feature::Coprocessor | Feature::SharedLocks => {

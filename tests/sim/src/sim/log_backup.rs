@@ -139,8 +139,9 @@ async fn read(position: u64, commits: &mut Commits) -> Result<u64, Error> {
     let (rows, deletes) = log.changes(position, log.index.checkpoint, &Silent).await?;
     for row in rows {
         // A later copy of an expired value is a delete.
-        let known = &mut commits.entry((row.commit_ts, row.key.clone())).or_default().value;
-        *known = known.take().or((row.op_type() == OpType::Put).then_some(row.value));
+        let known = commits.entry((row.commit_ts, row.key.clone())).or_default();
+        known.start_ts = row.start_ts;
+        known.value = known.value.take().or((row.op_type() == OpType::Put).then_some(row.value));
     }
     for delete in deletes {
         let Some(KeyRange { start, end }) = KeyRange::new(&delete.start, &delete.end).user_keys() else { continue };

@@ -32,6 +32,7 @@ mod log_corruption;
 mod log_disk;
 mod lost_files;
 mod many_cores_scenarios;
+mod mirror;
 pub mod mixed;
 mod multi_step_faults;
 mod node_config;

@@ -200,7 +200,7 @@ impl Cluster {
     }
 }
 
-async fn serve(config: PdConfig) {
+pub(super) async fn serve(config: PdConfig) {
     let mut server = loop {
         match PdServer::start(config.clone()).await {
             Ok(server) => break server,

@@ -4,6 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime};
 
+use basalt_tests::sim::Feature;
 use basalt_tests::sim::mixed::{Coverage, Mix, Switch};
 use shard::InjectedBug;
 
@@ -30,6 +31,9 @@ pub(crate) struct Explore {
     /// Number of seeds to run in parallel, one per thread.
     #[arg(long, default_value_t = 2)]
     jobs: usize,
+    /// Switch these features on. A campaign skips the seeds in which one would have no effect.
+    #[arg(long, value_delimiter = ',', value_parser = parse_feature)]
+    with: Vec<Feature>,
     /// Switch these features and faults off.
     #[arg(long, value_delimiter = ',')]
     without: Vec<Switch>,
@@ -55,6 +59,13 @@ fn list(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> Stri
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
 }
 
+fn parse_feature(name: &str) -> Result<Feature, String> {
+    match name.parse()? {
+        Switch::Feature(feature) => Ok(feature),
+        Switch::Fault(_) => Err(format!("{name} is a fault")),
+    }
+}
+
 impl Explore {
     /// Returns whether the command has succeeded.
     pub(crate) fn run(&self) -> bool {
@@ -73,7 +84,8 @@ impl Explore {
     }
 
     fn mix(&self, seed: u64) -> Mix {
-        self.without.iter().copied().fold(Mix { injected_bug: self.inject, ..Mix::draw(seed) }, Mix::without)
+        let mix = self.with.iter().copied().fold(Mix { injected_bug: self.inject, ..Mix::draw(seed) }, Mix::with);
+        self.without.iter().copied().fold(mix, Mix::without)
     }
 
     fn print_shrunk(&self, mut mix: Mix) -> bool {
@@ -114,12 +126,15 @@ impl Explore {
         }
         let is_covered = print_coverage(&coverage);
         println!("{passed} of {total} seeds from {from} passed in {seconds} s; failed: {failed:?}");
-        failed.is_empty() && (is_covered || total < FULL_CAMPAIGN || !self.without.is_empty())
+        failed.is_empty() && (is_covered || total < FULL_CAMPAIGN || !self.without.is_empty() || !self.with.is_empty())
     }
 
     /// Returns whether the seed passes. With an injected bug, only a failure that the bug causes counts.
     fn run_seed(&self, seed: u64, campaign: &Mutex<Campaign>) -> bool {
         let mix = self.mix(seed);
+        if !self.with.iter().all(|feature| mix.features.has(*feature)) {
+            return true;
+        }
         let (violation, states) = (mix.run().err(), base::rare::counts());
         let passes_without_bug = || {
             let result = Mix { injected_bug: None, ..mix.clone() }.run();

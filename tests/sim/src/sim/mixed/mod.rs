@@ -104,6 +104,11 @@ impl Mix {
             .collect()
     }
 
+    /// Switches a feature on, unless it has no effect among the others.
+    pub fn with(self, feature: Feature) -> Mix {
+        Mix { features: self.features.iter().chain([feature]).collect::<Features>().made_valid(), ..self }
+    }
+
     /// Switches something off, and with it the features that depend on it.
     pub fn without(mut self, switch: Switch) -> Mix {
         match switch {
@@ -173,7 +178,8 @@ impl Cluster {
             self.run_odd_round(&versions);
             differences = server::differences_found();
         }
-        self.run_rounds(rounds);
+        let mut mirror = self.plan.has(Feature::Mirror).then(|| self.start_mirror(&history));
+        self.run_rounds(rounds, mirror.as_mut());
         stop.set(true);
         self.heal();
         tracing::info!(time = ?self.sim.now(), "all faults are over");
@@ -181,6 +187,10 @@ impl Cluster {
         let finished = self.sim.run_until(progress::LIMIT, || history.workers_done.get() == clients);
         assert!(finished, "clients hang after all faults are over");
         self.wait_for_feeds(&history.feeds);
+        if let Some(mirror) = mirror {
+            self.finalize_upgrade();
+            self.finish_mirror(mirror, rounds);
+        }
         self.run_silent_round();
         self.wait_until_work_ends();
         self.run_lasting_faults();

@@ -5,11 +5,12 @@
 use std::time::Duration;
 
 use super::settings::RESERVE_BYTES;
+use crate::sim::mirror::MirrorRun;
 use crate::sim::workload::Blocked;
 use crate::sim::{Cluster, Fault, Feature};
 
 impl Cluster {
-    pub(super) fn run_rounds(&mut self, rounds: &[Option<Fault>]) {
+    pub(super) fn run_rounds(&mut self, rounds: &[Option<Fault>], mut mirror: Option<&mut MirrorRun>) {
         if self.plan.has(Feature::BackgroundPauses) {
             for node in &self.nodes {
                 let longest = Duration::from_millis(30 << self.prng.below(7));
@@ -23,7 +24,12 @@ impl Cluster {
                 self.set_wide_area_links();
             }
             self.wait_ms(500, 2000);
+            mirror.iter_mut().for_each(|mirror| mirror.inject(self));
             self.run_round(*fault);
+            if let Some(mirror) = &mut mirror {
+                self.sim.heal_all();
+                mirror.heal(self);
+            }
             self.assert_no_false_outage();
         }
         self.wait_ms(0, 1000);

@@ -35,6 +35,13 @@ impl Cluster {
         }
     }
 
+    /// A mirror needs the newest level.
+    pub(super) fn finalize_upgrade(&self) {
+        if self.first_level() < Level::NEWEST {
+            self.decide(UpgradeDecision { level: Level::NEWEST, is_held: false });
+        }
+    }
+
     fn decide(&self, decision: UpgradeDecision) {
         self.retry_until_some("decide the upgrade", async move |_| {
             let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();

@@ -41,7 +41,7 @@ impl From<RpcError> for Abort {
 }
 
 /// The protocol variant and the misbehaviour of one transaction.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct TxnOptions {
     pub(super) is_pessimistic: bool,
     pub(super) uses_async_commit: bool,
@@ -85,6 +85,11 @@ impl TxnOptions {
             uses_replica_reads: prng.one_in(6),
             forces_locks: prng.one_in(3),
         }
+    }
+
+    /// Returns the options of an optimistic transaction whose client behaves.
+    pub(super) fn plain(ttl_ms: u64) -> TxnOptions {
+        TxnOptions { ttl_ms, can_be_pushed: true, ..TxnOptions::default() }
     }
 
     fn describe(&self) -> String {

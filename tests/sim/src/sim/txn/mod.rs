@@ -7,6 +7,7 @@
 //!  gc, delete_range                      safe point advances and range deletes during the run
 //!  table                                 one owner's range under imports, flashbacks, restores and drops
 //!  queue                                 range deletes among writes, for feeds and restores to a moment
+//!  bank                                  transfers with receipts, on every cluster of a mirror
 //!  careless                              future timestamps and long split keys
 //!  scenarios, max_ts                     scripted scenarios for injected bugs
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
@@ -15,6 +16,7 @@
 //! The coordinator is the client that runs a transaction. It may never learn the outcome. At the end of a run every
 //! transaction is resolved at its primary, so each read has exactly one correct result.
 
+mod bank;
 pub(super) mod careless;
 mod checks;
 mod commit;
@@ -32,6 +34,7 @@ mod scenarios;
 mod table;
 mod workload;
 
+pub(super) use bank::{Bank, Teller};
 pub use force_lock_scenario::{AfterGrant, Granted};
 pub(super) use gc::{GcDriver, gc_life_time};
 pub(super) use run::{CLIENTS, FOREIGN_KEYSPACES, TxnRun, TxnStats};

@@ -12,6 +12,7 @@ use proto::{coprocessor as cop, errorpb, kvrpcpb as kv, tipb};
 
 use super::{GARBAGE_ROW, ROWS, Table};
 use crate::client::Stub;
+use crate::sim::Feature;
 use crate::sim::txn::requests::{RpcError, STALE_READ_BASE, clamp_to_region, route};
 
 /// The type of a coprocessor request for a checksum.
@@ -52,8 +53,10 @@ impl Table {
     /// Unless `error` refuses a timestamp that is below the safe point.
     pub(super) fn check_refusal(&self, ts: u64, error: &str) {
         let safe_point = self.holds().safe_point();
+        // A rewind gives up the history before it.
+        let is_rewound = self.history.plan.has(Feature::Mirror) && error.contains("the mirror has not copied");
         assert!(
-            error.contains("GC") && ts < safe_point,
+            is_rewound || (error.contains("GC") && ts < safe_point),
             "a request at {ts} failed at safe point {safe_point}: {error}"
         );
     }

@@ -1,0 +1,240 @@
+//! An administrator who starts a mirror, switches, tries and promotes its standby, and follows the commands' advice.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use backup::Progress as _;
+use bytes::Bytes;
+use mirror::{Error, Lost, Pair, Promotion, State, SwitchOptions, VerifyOptions};
+use pd_client::MirrorRole;
+use proto::kvrpcpb::ApiVersion;
+
+use super::commands::{Commands, PAUSE, below};
+use super::{compare, site};
+use crate::client::{CallResult, Client, KeyCodec};
+use crate::sim::txn::Bank;
+
+const GC_HOLD: Duration = Duration::from_secs(3600);
+const RAW_KEY: &str = "mirror-counter";
+
+/// One mirror between two sites.
+pub(super) struct Operator {
+    pub(super) sites: [usize; 2],
+    /// The site whose nodes pose as TiKV.
+    pub(super) tikv: Option<usize>,
+    pub(super) commands: Commands,
+    pub(super) bank: Rc<Bank>,
+    pub(super) has_started: Cell<bool>,
+    /// Whether clients may use the TiKV, which cannot refuse them, and how many do.
+    pub(super) is_tikv_open: Cell<bool>,
+    pub(super) tikv_clients: Cell<u64>,
+    /// Whether faults are injected, and `run` is killed.
+    pub(super) has_faults: Cell<bool>,
+    pub(super) is_over: Cell<bool>,
+    /// The value of a raw key, unless an earlier write of it may still arrive.
+    pub(super) raw_value: RefCell<Option<Option<Bytes>>>,
+}
+
+impl Operator {
+    pub(super) async fn start(&self) {
+        let commands = &self.commands;
+        commands.repeat(("start", self.sites), async |sides| mirror::start(sides, GC_HOLD, &[], commands).await).await;
+        self.has_started.set(true);
+    }
+
+    /// Waits until the mirror has caught up with the present. Returns the primary and the standby.
+    pub(super) async fn settle(&self) -> [usize; 2] {
+        let (first, second) = (self.commands.connect(self.sites[0]).await, self.commands.connect(self.sites[1]).await);
+        let mut goal = None;
+        loop {
+            executor::sleep(PAUSE).await;
+            let Ok(pair) = Pair::read([&first, &second]).await else { continue };
+            let State::Mirroring(primary) = pair.state else { continue };
+            let [own, other] = [primary, 1 - primary].map(|side| &pair.records[side]);
+            match goal {
+                Some((epoch, ts)) if epoch == own.epoch => {
+                    if own.role == MirrorRole::Primary && other.frontier >= ts && other.pending.is_empty() {
+                        return [self.sites[primary], self.sites[1 - primary]];
+                    }
+                    self.commands.last_words.replace(format!("the standby stays below {ts}: {other:?}"));
+                }
+                _ => goal = pair.sides[primary].timestamp().await.ok().map(|ts| (own.epoch, ts)),
+            }
+        }
+    }
+
+    /// Takes `count` random steps, and then makes the first site the primary.
+    pub(super) async fn change_roles(&self, count: u64) {
+        for _ in 0..count {
+            let roles = self.settle().await;
+            executor::sleep(PAUSE * below(8) as u32).await;
+            match below(6) {
+                0 if self.tikv.is_none() => Box::pin(self.promote(roles)).await,
+                1 if self.tikv != Some(roles[1]) => Box::pin(self.try_standby(roles)).await,
+                2 if self.tikv.is_none() => Box::pin(self.abandon_switch(roles)).await,
+                _ => Box::pin(self.switch(roles)).await,
+            }
+        }
+        let roles = self.settle().await;
+        if roles != self.sites {
+            Box::pin(self.switch(roles)).await;
+        }
+    }
+
+    fn switch_options(&self) -> SwitchOptions {
+        let seconds = if self.tikv.is_some() { 20 } else { [2, 10][below(2) as usize] };
+        SwitchOptions { timeout: Duration::from_secs(seconds), stopped_stores: Vec::new(), are_clients_stopped: true }
+    }
+
+    async fn switch(&self, roles: [usize; 2]) {
+        let commands = &self.commands;
+        self.count_raw(roles[0]).await;
+        self.close_tikv().await;
+        self.bank.reopened();
+        let switched = commands.repeat(("switch", roles), async |sides| {
+            if self.tikv.is_some() && Pair::read(sides).await?.state == State::Mirroring(0) {
+                let verify = VerifyOptions { repairs: true, valid_for: Some(Duration::from_secs(3600)) };
+                mirror::verify(sides, (&commands.options, &verify), commands).await?;
+            }
+            mirror::switch(sides, &self.switch_options(), commands).await
+        });
+        let frontier = switched.await.frontier;
+        match self.tikv {
+            Some(_) => base::rare::reached("mirror switched with a TiKV"),
+            None => base::rare::reached("mirror switched"),
+        }
+        tracing::info!(time = ?executor::now(), ?roles, frontier, "switched");
+        self.bank.handed_over(roles[0], frontier);
+        self.is_tikv_open.set(self.tikv == Some(roles[1]));
+        self.count_raw(roles[1]).await;
+    }
+
+    pub(super) async fn close_tikv(&self) {
+        self.is_tikv_open.set(false);
+        while self.tikv_clients.get() > 0 {
+            executor::sleep(PAUSE).await;
+        }
+    }
+
+    /// Begins a switch and walks away. Either the fence ends by itself, or `run` finishes the switch.
+    async fn abandon_switch(&self, roles: [usize; 2]) {
+        let (commands, options) = (&self.commands, self.switch_options());
+        self.bank.reopened();
+        commands.attempt(("switch", roles), true, async |sides| mirror::switch(sides, &options, commands).await).await;
+    }
+
+    async fn try_standby(&self, roles: [usize; 2]) {
+        let frontier = self.open_standby(roles, true).await;
+        let commands = &self.commands;
+        commands.repeat(("rewind", roles), async |sides| mirror::rewind(sides, (false, &[]), commands).await).await;
+        base::rare::reached("mirror's trial rewound");
+        self.bank.give_up(roles[1], frontier);
+    }
+
+    /// Promotes the standby beside a primary that keeps writing, and checks the export of that one's lost commits.
+    async fn promote(&self, roles: [usize; 2]) {
+        let (commands, reversed, frontier) =
+            (&self.commands, [roles[1], roles[0]], self.open_standby(roles, false).await);
+        let export = commands.repeat(("export", reversed), async |sides| {
+            let mut keys = BTreeSet::new();
+            let mut sink = |lost| {
+                keys.extend(if let Lost::Change(change) = lost { Some(change.key) } else { None });
+                Ok(())
+            };
+            match mirror::export(sides, (&commands.options, &[]), &mut sink).await {
+                Err(Error::Refused(reason)) if reason.contains("--discard") => Ok(None),
+                outcome => outcome.map(|_| Some(keys)),
+            }
+        });
+        let exported = export.await;
+        commands.repeat(("rewind", reversed), async |sides| mirror::rewind(sides, (true, &[]), commands).await).await;
+        base::rare::reached("mirror's former primary rewound");
+        for receipt in self.bank.give_up(roles[0], frontier) {
+            assert!(exported.as_ref().is_none_or(|keys| keys.contains(&receipt)), "the export lacks {receipt:?}");
+        }
+    }
+
+    /// Promotes the standby, lets the clients use it for a while, and returns its frontier.
+    async fn open_standby(&self, roles: [usize; 2], is_trial: bool) -> u64 {
+        let (commands, promotion) = (&self.commands, Promotion { is_trial, ..Default::default() });
+        // No rewind is possible under a log backup.
+        commands
+            .repeat(("stop the log backup", [0, 0]), async |[side, _]| {
+                let stop = async {
+                    let Some(task) = side.pd.log_task().await? else { return Ok(()) };
+                    side.pd.remove_log_task(&task).await
+                };
+                stop.await.map_err(|error| Error::Refused(error.to_string()))
+            })
+            .await;
+        self.bank.reopened();
+        let promoted =
+            commands.repeat(("promote", roles), async |[_, side]| mirror::promote(side, &promotion, commands).await);
+        let frontier = promoted.await.frontier;
+        tracing::info!(time = ?executor::now(), ?roles, is_trial, frontier, "promoted");
+        executor::sleep(PAUSE * below(10) as u32).await;
+        frontier
+    }
+
+    /// Checks that the primary has the last value of a raw key, and that a new one replaces it.
+    async fn count_raw(&self, site: usize) {
+        if self.commands.api != ApiVersion::V2 {
+            return;
+        }
+        let (client, key) = (Client::new(&site::endpoints(site)).with_codec(KeyCodec::V2), Bytes::from(RAW_KEY));
+        let check = async || {
+            let (found, expected) = (client.get(&key, None).await, self.raw_value.borrow().clone());
+            if let (CallResult::Done(found), Some(expected)) = (found, expected) {
+                assert_eq!(found, expected, "the raw key of site {site}");
+            }
+        };
+        check().await;
+        let value = Bytes::from(executor::now().0.to_string());
+        let outcome = client.put(&key, &value).await;
+        match (outcome.result, outcome.unknown_attempts) {
+            (CallResult::Done(()), 0) => drop(self.raw_value.replace_with(|known| known.as_ref().map(|_| Some(value)))),
+            (CallResult::Rejected(_), 0) => {}
+            _ => drop(self.raw_value.take()),
+        }
+        check().await;
+    }
+
+    /// Removes the raw key, which the run's own workloads do not know.
+    pub(super) async fn clean_up(&self) {
+        let client = Client::new(&site::endpoints(self.sites[0])).with_codec(KeyCodec::V2);
+        while self.commands.api == ApiVersion::V2 && client.delete(&RAW_KEY.into()).await.result != CallResult::Done(())
+        {
+            executor::sleep(PAUSE).await;
+        }
+    }
+
+    /// Compares the idle sites once the mirror has caught up. Only what a TiKV's feed omits may need a repair.
+    pub(super) async fn compare(&self) -> Result<(), String> {
+        let (commands, roles) = (&self.commands, self.settle().await);
+        let verify = VerifyOptions { repairs: self.tikv == Some(roles[0]), valid_for: None };
+        let compare = async |sides: [&mirror::Side; 2]| {
+            let compared = mirror::verify(sides, (&commands.options, &verify), commands).await?;
+            if compared.repaired > 0 {
+                base::rare::reached("mirror repairs what TiKV omits");
+                self.settle().await;
+            }
+            let found = compare::first_difference(sides[0], sides[1]).await;
+            Ok((compared, found.map_err(|error| Error::Refused(error.to_string()))?))
+        };
+        match commands.repeat(("verify", roles), compare).await {
+            (compared, None) if compared.differing == 0 => Ok(()),
+            (compared, key) => Err(format!("the sites {roles:?} differ at {key:?}; verify says {compared:?}")),
+        }
+    }
+
+    pub(super) async fn stop(&self) {
+        let commands = &self.commands;
+        for side in [1, 0] {
+            commands.repeat(("stop", self.sites), async |sides| mirror::stop(sides[side], commands).await).await;
+        }
+        commands.note("stopped");
+        self.is_over.set(true);
+    }
+}
