@@ -144,7 +144,8 @@ faults:
 mirror-test:
 	scripts/mirror.sh $(MIRROR_FLAGS)
 
-## From a real TiKV to Basalt and back: the bank, raw API V2 and TPC-C. TIKV_SERVER is the path of tikv-server. MIRROR_FLAGS. Needs Go.
+## From a real TiKV to Basalt and back: the bank, raw keys, promotions and TPC-C. TIKV_SERVER is the path of tikv-server.
+## MIRROR_FLAGS (--help). Needs Go.
 mirror-tikv-test:
 	scripts/mirror.sh --tikv-server '$(or $(TIKV_SERVER),$(error set TIKV_SERVER to the path of tikv-server))' $(MIRROR_FLAGS)
 
