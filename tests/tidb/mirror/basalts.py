@@ -9,16 +9,18 @@ from argparse import Namespace
 from harness.cluster import Cluster, Layout
 from harness.process import Process, wait_until
 
-from .clients import FENCED, READ_ONLY, Bank, Load
+from .clients import READ_ONLY, Bank, Load
 from .pair import COMMAND_SECONDS, SWITCH_ATTEMPTS, Pair, paired
 
 DOWN_SECONDS = 2
-# For each switch: the victims before it, the error of the bank at which its own victims die, and those.
-# The odd ones leave the near cluster. A switch to it is over too soon after its commit point.
+# The roles of the primary before and after the commit point of a switch.
+FENCED, DEMOTED = "fenced", "rewinding"
+# For each switch: the victims before it, the role at which more die, and those victims.
+# Only a switch to the far cluster, which is an odd one, lasts for long after its commit point.
 ROUNDS = (
-    (["run", "standby node"], READ_ONLY, ["switch", "run"]),
+    (["run", "standby node"], DEMOTED, ["switch", "run"]),
     (["primary node", "standby PD"], FENCED, ["switch"]),
-    (["primary PD"], READ_ONLY, ["standby PD", "primary node"]),
+    (["primary PD"], DEMOTED, ["standby PD", "primary node"]),
     (["standby node", "primary node", "run"], FENCED, ["run", "primary PD"]),
     (["standby PD", "primary PD"], FENCED, ["primary node", "standby node"]),
 )
@@ -54,14 +56,18 @@ class Victims:
             runner.start()
 
 
-def _disturb_switch(pair: Pair, load: Load, moment: str, names: list[str], choices: random.Random) -> None:
-    """Kills processes as soon as the bank gets the error `moment`. The switch may or may not finish."""
+def _disturb_switch(pair: Pair, role: str, names: list[str], choices: random.Random) -> None:
+    """Kills processes as soon as a node of the primary logs `role`. The switch may or may not finish."""
     victims = Victims(pair, names, choices)
+
+    def mentions() -> int:
+        return sum(node.output().count(f"in its mirror role={role} ") for node in pair.primary.nodes)
+
     for _ in range(SWITCH_ATTEMPTS):
-        switch, seen = pair.command("switch"), load.process.output().count(moment)
+        switch, seen = pair.command("switch"), mentions()
         switch.start()
         # The switch's own time limits end this loop.
-        while switch.is_running() and load.process.output().count(moment) == seen:
+        while switch.is_running() and mentions() == seen:
             time.sleep(0.005)
         was_running = switch.is_running()
         if was_running or switch.wait(COMMAND_SECONDS) == 0:
@@ -71,7 +77,7 @@ def _disturb_switch(pair: Pair, load: Load, moment: str, names: list[str], choic
     if "switch" in names:
         switch.kill()
     victims.kill_and_restart()
-    pair.note(f"killed {', '.join(names)} {f'at {moment!r}' if was_running else 'after the switch had ended'}")
+    pair.note(f"killed {', '.join(names)} {f'while the primary was {role}' if was_running else 'after the switch'}")
     wait_until("the disturbed switch to end", lambda: not switch.is_running(), COMMAND_SECONDS)
 
 
@@ -82,13 +88,13 @@ def bank(layout: Layout, options: Namespace) -> None:
         pair.start()
         # These clients stay connected while their clusters change roles.
         auditors = {cluster: Load(pair, cluster, "audit") for cluster in (pair.primary, pair.standby)}
-        for before, moment, during in ROUNDS:
+        for before, role, during in ROUNDS:
             books.audit(auditors[pair.standby])
             Victims(pair, before, choices).kill_and_restart()
             pair.note(f"killed {', '.join(before)}")
             books.load.advance()
             books.audit(auditors[pair.standby])
-            _disturb_switch(pair, books.load, moment, during, choices)
+            _disturb_switch(pair, role, during, choices)
             switched_at = pair.switch(attempts=SWITCH_ATTEMPTS)
             books.load.wait_for_error(READ_ONLY)
             books.load.stop()

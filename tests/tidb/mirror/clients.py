@@ -15,8 +15,6 @@ from .pair import COMMAND_SECONDS, Pair
 
 PROGRESS_SECONDS = 300
 SPARE_KEYS = 100
-# What a client is told before and after the commit point of a switch.
-FENCED = "accepts no writes while its mirror switches"
 READ_ONLY = "read-only standby"
 KINDS_OF_COMMIT = {(protocol, locks) for protocol in ("2pc", "async_commit", "1pc") for locks in (False, True)}
 

@@ -86,6 +86,10 @@ class TikvCluster(Cluster):
         return False
 
     def start(self) -> None:
-        for server, is_ready in (self.pds[0], self._has_leader), (self.nodes[0], self._is_serving):
+        self.restart(*self.pds, *self.nodes)
+
+    def restart(self, *servers: Process) -> None:
+        for server in servers:
             server.start()
+            is_ready = self._has_leader if server in self.pds else self._is_serving
             server.wait_until("to be ready", is_ready, START_SECONDS)

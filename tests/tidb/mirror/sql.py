@@ -1,4 +1,4 @@
-"""A database of TiDB through a trial, a switch and a switch back, with an ADD INDEX and a DROP TABLE on each side."""
+"""A database of TiDB through a trial, a switch and a switch back, with changes of its schema on each side."""
 
 from __future__ import annotations
 
@@ -20,21 +20,24 @@ def _create_scrap(pair: Pair, database: Database, name: str) -> None:
     with pair.primary.session(database.name) as session:
         session.execute(f"create table {name} (id int primary key)")
         session.execute(f"insert into {name} values " + ",".join(f"({row})" for row in range(SCRAP_ROWS)))
+        session.execute(f"create table kept_{name} (id int primary key, number int)")
+        session.execute(f"insert into kept_{name} select id, id from {name}")
 
 
 def _change_schema(pair: Pair, database: Database, index: str, scrap: str) -> None:
-    """Makes the two changes that a feed has no rows for: an import and a range delete."""
+    """Makes the changes that TiKV's feed has no rows for: an import, the rewrite of a column, and a range delete."""
     with pair.primary.session(database.name) as session:
         session.execute(f"alter table {database.table} add index {index} ({database.columns[index]})")
         # The job's type or comment names the way in which the index was filled.
         job = session.rows("admin show ddl jobs 1")[0]
         if "ingest" not in " ".join(job):
             raise Failure(f"TiDB has not imported the index: {job}")
+        session.execute(f"alter table kept_{scrap} modify column number varchar(10)")
         table_id = session.value(f"select tidb_table_id from information_schema.tables where table_name = '{scrap}'")
         session.execute(f"drop table {scrap}")
     # TiDB's GC worker would wait for ten minutes.
     act(pair, pair.primary, "destroy-table", table_id)
-    pair.note(f"added the index {index}, and dropped the table {scrap}")
+    pair.note(f"added the index {index}, modified a column, and dropped the table {scrap}")
 
 
 def _check(pair: Pair, database: Database, on_standby: bool, tables: set[str], indexes: set[str]) -> None:
@@ -45,6 +48,9 @@ def _check(pair: Pair, database: Database, on_standby: bool, tables: set[str], i
         expect("the scrap tables", found, tables)
         for table in tables:
             expect(f"the rows of {table}", session.value(f"select count(*) from {table}"), str(SCRAP_ROWS))
+        for (table,) in session.rows("show tables like 'kept%'"):
+            intact = session.value(f"select count(*) from {table} where number = id")
+            expect(f"the rows of {table} with their number", intact, str(SCRAP_ROWS))
         found = {row[2] for row in session.rows(f"show index from {database.table}")}
         expect("the added indexes", found & set(database.columns), indexes)
         check_tables(session)
@@ -66,12 +72,12 @@ def _trial(pair: Pair, database: Database) -> None:
 
 
 def _repair(pair: Pair, database: Database) -> None:
-    """TiKV's feed has omitted the index and the removal of the table."""
+    """TiKV's feed has omitted the index, the rewritten rows and the removal of the table."""
     differing = pair.differing_keys()
     repaired = pair.verify_for_switch()
     # The running transactions may change some entries of the index in between.
-    if min(differing, repaired) <= SCRAP_ROWS:
-        raise Failure(f"of the import and the range delete, {differing} keys were found and {repaired} repaired")
+    if min(differing, repaired) <= 2 * SCRAP_ROWS:
+        raise Failure(f"of the omitted changes, {differing} keys were found and {repaired} repaired")
     with pair.primary.session(database.name) as session:
         session.execute("create table afterthought (id int primary key)")
     pair.expect_refusal("schema has changed", "switch", "--clients-stopped")

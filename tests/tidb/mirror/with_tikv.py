@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from dataclasses import replace
 
-from harness.cluster import Layout
+from harness.cluster import Cluster, Layout
 from workloads.checks import expect
 
 from .clients import READ_ONLY, SPARE_KEYS, Bank, Load, act
@@ -102,13 +102,21 @@ def api_v2(layout: Layout, options: Namespace) -> None:
         _there_and_back(pair)
 
 
+def _kill_and_restart_node(pair: Pair, tikv: Cluster, books: Bank) -> None:
+    books.load.advance(200)
+    tikv.nodes[0].kill()
+    tikv.restart(tikv.nodes[0])
+    pair.note("killed and restarted the TiKV node")
+    books.load.advance(200)
+    pair.verify()
+
+
 def tikv_lost(layout: Layout, options: Namespace) -> None:
     """The TiKV cluster dies under load, and Basalt is promoted."""
     with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True) as pair:
         books = Bank(pair)
         pair.start()
-        books.load.advance(200)
-        pair.catch_up()
+        _kill_and_restart_node(pair, pair.primary, books)
         pair.check_alive()
         pair.primary.stop(is_graceful=False)
         books.load.kill()
@@ -125,8 +133,7 @@ def basalt_lost(layout: Layout, options: Namespace) -> None:
         pair.swap()
         books = Bank(pair)
         pair.start()
-        books.load.advance(200)
-        pair.verify()
+        _kill_and_restart_node(pair, pair.standby, books)
         books.load.stop()
         pair.catch_up()
         for server in pair.primary.pds + pair.primary.nodes:
