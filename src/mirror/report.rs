@@ -95,10 +95,10 @@ pub(super) fn rewound([from, to]: [&Side; 2], rewound: Option<&Rewound>, exporte
     let mut text = format!("{to} is the standby of {from} again; `basalt mirror run` brings it up to date");
     text += &match rewound.frontier {
         0 => "\n  it could not be rewound, so all its data is compared".into(),
-        frontier => {
-            format!("\n  rewound to  {}\n  removed     {} versions and locks", Moment(frontier), rewound.removed)
-        }
+        frontier => format!("\n  rewound to  {}", Moment(frontier)),
     };
+    // `run` may have removed them instead.
+    text.extend((rewound.removed > 0).then(|| format!("\n  removed     {} versions and locks", rewound.removed)));
     text.extend(exported.map(|lines| format!("\n  exported    {lines} changes")));
     let mut json = rewound_json(rewound);
     (json["rewound"], json["exported"]) = (true.into(), exported.into());

@@ -113,7 +113,8 @@ async fn become_standby(side: &Side, seen: &MirrorRecord, changed: &[KeyRange], 
         MirrorRecord {
             frontier: if pending.is_empty() { checkpoint } else { 0 },
             checkpoint,
-            complete_from: 0,
+            // The records of rewound range deletes stay. A feed that starts below one, after a switch, would repeat it.
+            complete_from: if changed.is_empty() { 0 } else { record.readable_from },
             is_first_copy: record.is_first_copy && changed.is_empty(),
             pending: pending.into_iter().map(keys::to_stored).collect(),
             copied_regions: (0, 0),

@@ -56,7 +56,12 @@ impl Side {
 
     async fn client(endpoints: &[String], tls: Option<net::Tls>, retry: Duration) -> Result<Client> {
         let config = ChannelConfig { tls, ..Default::default() };
-        let pd = PdClient::connect(endpoints, config.clone()).await.map_err(|error| failed(endpoints, error))?;
+        let connecting = Box::pin(PdClient::connect(endpoints, config.clone()));
+        // With more time, its own error says why.
+        let connected = executor::timeout(if retry < CALL_TIMEOUT { retry } else { 2 * retry }, connecting).await;
+        let pd = connected
+            .map_err(|_| failed(endpoints, "its PD does not respond"))?
+            .map_err(|error| failed(endpoints, error))?;
         Ok(Client::new(pd, config, ApiVersion::V2, Timeouts { call: CALL_TIMEOUT, retry }))
     }
 

@@ -159,16 +159,6 @@ impl Operator {
     /// Promotes the standby, lets the clients use it for a while, and returns its frontier.
     async fn open_standby(&self, roles: [usize; 2], is_trial: bool) -> u64 {
         let (commands, promotion) = (&self.commands, Promotion { is_trial, ..Default::default() });
-        // No rewind is possible under a log backup.
-        commands
-            .repeat(("stop the log backup", [0, 0]), async |[side, _]| {
-                let stop = async {
-                    let Some(task) = side.pd.log_task().await? else { return Ok(()) };
-                    side.pd.remove_log_task(&task).await
-                };
-                stop.await.map_err(|error| Error::Refused(error.to_string()))
-            })
-            .await;
         self.bank.reopened();
         let promoted =
             commands.repeat(("promote", roles), async |[_, side]| mirror::promote(side, &promotion, commands).await);
