@@ -164,3 +164,36 @@ fn copy(row: &Row) -> Change {
     let Row { commit_ts, start_ts, txn_source, expire_ts_unix_secs: expires, .. } = *row;
     Change { commit_ts, start_ts, txn_source, key, value, old_value, expires, range: None }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the values that rows of one key commit. Each has a type and a generation, which is also its value.
+    fn committed(rows: &[(LogType, u8)]) -> Vec<u8> {
+        let mut subscription = Subscription::new(1, KeyRange::default(), 0, false);
+        let row = |(kind, generation): &(LogType, u8)| Row {
+            r#type: (*kind).into(),
+            op_type: OpType::Put.into(),
+            key: "k".into(),
+            value: vec![*generation].into(),
+            start_ts: 10,
+            commit_ts: 20,
+            generation: (*generation).into(),
+            ..Default::default()
+        };
+        let changes: Vec<Change> =
+            rows.iter().filter_map(|step| subscription.on_row(&row(step), true).expect("a valid row")).collect();
+        assert!(subscription.prewrites.is_empty() && subscription.prewrite_bytes == 0);
+        changes.iter().map(|change| change.value.as_ref().expect("a put")[0]).collect()
+    }
+
+    #[test]
+    fn the_rows_of_a_scan_may_follow_later_ones() {
+        use LogType::{Commit, Initialized, Prewrite};
+        assert_eq!(committed(&[(Commit, 0), (Prewrite, 0), (Initialized, 0)]), [0]);
+        assert_eq!(committed(&[(Prewrite, 1), (Initialized, 0), (Prewrite, 2), (Commit, 0)]), [2]);
+        assert_eq!(committed(&[(Prewrite, 2), (Prewrite, 1), (Initialized, 0), (Commit, 0)]), [2]);
+        assert_eq!(committed(&[(Prewrite, 2), (Commit, 0), (Prewrite, 1), (Initialized, 0)]), [2]);
+    }
+}

@@ -17,17 +17,19 @@ type Keyspaces = BTreeMap<u32, KeyspaceMeta>;
 
 async fn list(side: &Side) -> Result<Keyspaces> {
     let mut all = Keyspaces::new();
-    while side.api == ApiVersion::V2 {
+    if side.api != ApiVersion::V2 {
+        return Ok(all);
+    }
+    loop {
         let start = all.last_key_value().map_or(0, |(id, _)| id + 1);
         let page =
             side.retry("list the keyspaces", async || Ok(side.pd.keyspaces(start, KEYSPACES_PER_PAGE).await?)).await?;
         let is_last = page.len() < KEYSPACES_PER_PAGE as usize;
         all.extend(page.into_iter().map(|meta| (meta.id, meta)));
         if is_last {
-            break;
+            return Ok(all);
         }
     }
-    Ok(all)
 }
 
 /// Checks that no keyspace of the target has the id or the name of another one of the source. Returns both lists.

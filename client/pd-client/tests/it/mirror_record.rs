@@ -52,7 +52,8 @@ fn other_formats_and_invalid_records_are_refused() {
 #[test]
 fn notices_follow_the_role_and_the_lag() {
     let (ts, peer) = (1_000 << LOGICAL_BITS, MirrorPeer { cluster_id: 1, endpoints: "other:2379".into() });
-    let cases: [(MirrorRole, u64, u64, &[(&str, bool)]); 9] = [
+    type Case<'a> = (MirrorRole, u64, u64, &'a [(&'a str, bool)]);
+    let cases: [Case<'_>; 9] = [
         (Independent, ts, 600_000, &[]),
         (Standby, ts, 59_999, &[]),
         (Standby, ts, 60_000, &[("mirror-lags", true)]),

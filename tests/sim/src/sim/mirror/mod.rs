@@ -34,6 +34,12 @@ const FAULTS_MAX: u64 = 5;
 /// How often the sites may differ while a dropped table's rows come back.
 const COMPARISONS_MAX: u32 = 5;
 
+/// The bank's clients.
+struct Clients {
+    may_run: Cell<bool>,
+    busy: Cell<u64>,
+}
+
 /// The further sites of a run, and the current mirror.
 pub(super) struct MirrorRun {
     prng: Prng,
@@ -42,8 +48,7 @@ pub(super) struct MirrorRun {
     sites: Vec<Site>,
     history: Rc<History>,
     operator: Rc<Operator>,
-    /// Whether the bank's clients run, and how many of them are busy.
-    clients: Rc<(Cell<bool>, Cell<u64>)>,
+    clients: Rc<Clients>,
 }
 
 impl MirrorRun {
@@ -127,8 +132,8 @@ impl MirrorRun {
 
     /// Stops the clients, and checks that the sites are equal.
     fn compare(&self, cluster: &Cluster) {
-        self.clients.0.set(false);
-        assert!(cluster.sim.run_until(LIMIT, || self.clients.1.get() == 0), "the bank's clients hang");
+        self.clients.may_run.set(false);
+        assert!(cluster.sim.run_until(LIMIT, || self.clients.busy.get() == 0), "the bank's clients hang");
         for attempt in 1.. {
             cluster.txns.iter().for_each(|txns| cluster.block_on(RECOVERY_LIMIT, txns.destroy_dropped_tables()));
             match self.wait(cluster, "catch up", &self.spawn(cluster, async |operator| operator.compare().await)) {
@@ -144,7 +149,7 @@ impl MirrorRun {
         self.operator.has_faults.set(false);
         self.make_links_reliable(cluster);
         self.compare(cluster);
-        self.clients.0.set(true);
+        self.clients.may_run.set(true);
         self.operator.has_faults.set(true);
         let count = self.prng.range(1, 5);
         let changed = self.spawn(cluster, async move |operator| operator.change_roles(count).await);
@@ -189,18 +194,18 @@ impl MirrorRun {
 async fn serve(
     teller: Teller,
     (site, is_reader): (usize, bool),
-    (operator, clients, history): (Rc<Operator>, Rc<(Cell<bool>, Cell<u64>)>, Rc<History>),
+    (operator, clients, history): (Rc<Operator>, Rc<Clients>, Rc<History>),
 ) {
     let is_tikv = operator.tikv == Some(site);
     while !operator.is_over.get() {
         teller.pause().await;
         // Any site is open before the start, and a TiKV always.
         let is_open = if is_tikv { operator.is_tikv_open.get() } else { operator.has_started.get() };
-        if !is_open || operator.is_over.get() || !clients.0.get() || history.blocked.get() != Blocked::Nothing {
+        if !is_open || operator.is_over.get() || !clients.may_run.get() || history.blocked.get() != Blocked::Nothing {
             continue;
         }
         let count = |change: fn(u64) -> u64| {
-            clients.1.update(change);
+            clients.busy.update(change);
             operator.tikv_clients.update(|count| if is_tikv { change(count) } else { count });
         };
         count(|count| count + 1);
@@ -250,7 +255,7 @@ impl Cluster {
             sites: vec![Site::start(self, 1, tikv.is_some(), &mut prng)],
             history: history.clone(),
             operator: operator(self, [0, 1], (tikv, Rc::default()), &mut prng),
-            clients: Rc::new((Cell::new(true), Cell::new(0))),
+            clients: Rc::new(Clients { may_run: Cell::new(true), busy: Cell::new(0) }),
             prng,
         };
         run.begin(self);
@@ -268,7 +273,7 @@ impl Cluster {
             let third = Site::start(self, 2, false, &mut run.prng);
             run.sites.push(third);
             run.operator = operator(self, [1, 2], (Some(1), run.operator.bank.clone()), &mut run.prng);
-            run.clients.0.set(true);
+            run.clients.may_run.set(true);
             run.begin(self);
             self.run_for(Duration::from_millis(run.prng.below(3000)));
             run.inject_round(self, &[]);

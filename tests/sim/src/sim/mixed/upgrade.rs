@@ -35,11 +35,9 @@ impl Cluster {
         }
     }
 
-    /// A mirror needs the newest level.
+    /// A mirror needs the newest level. A cluster whose first start was interrupted may be below it too.
     pub(super) fn finalize_upgrade(&self) {
-        if self.first_level() < Level::NEWEST {
-            self.decide(UpgradeDecision { level: Level::NEWEST, is_held: false });
-        }
+        self.decide(UpgradeDecision { level: Level::NEWEST, is_held: false });
     }
 
     fn decide(&self, decision: UpgradeDecision) {
