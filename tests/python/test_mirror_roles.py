@@ -4,7 +4,8 @@ import re
 
 from client.answers import is_empty
 from client.backups import COMMAND_SECONDS, ask, read, write
-from client.calls import commit, prewrite, put
+from client.calls import commit, get, prewrite, put
+from client.patience import wait_for
 from test_mirror_standby import refuses_writes
 from test_range_deletes import delete_range
 
@@ -79,6 +80,52 @@ def test_a_rewind_removes_all_that_a_trial_has_done(mirror):
         mirror.catch_up()
         assert read(target, b"k") == read(source, b"k") == {**data, b"k/meanwhile": b"1"}
         assert target.ctl.json("locks") == source.ctl.json("locks")
+        assert mirror("verify")["differing"] == 0
+
+
+def test_a_transaction_of_a_trial_cannot_go_on_after_a_rewind_and_a_switch(mirror):
+    target = mirror.target
+    write(mirror.source, {b"k": b"real"})
+    with mirror.following():
+        mirror("promote", "--trial")
+        write(target, {b"k": b"trial"})
+        start = target.timestamps(1)
+        assert ask(target, b"k", get(b"k", start)).value == b"trial"
+
+        mirror("rewind")
+        mirror.catch_up()
+        mirror("switch", "--timeout", "60s")
+        assert "has not copied the data" in ask(target, b"k", get(b"k", start)).error.abort
+        for key in b"k", b"k/new":
+            assert ask(target, key, prewrite(start, put(key, b"from the trial"))).errors
+        write(target, {b"k/later": b"v"})
+        assert read(target, b"k") == {b"k": b"real", b"k/later": b"v"}
+
+
+def test_a_switch_right_after_a_rewind_does_not_repeat_a_range_delete_of_the_trial(mirror):
+    source, target = mirror.source, mirror.target
+    data = {b"k/range/1": b"1", b"k/range/2": b"2"}
+    write(source, data)
+    with mirror.following():
+        mirror("promote", "--trial")
+        # Each start of PD skips the timestamps that it had reserved, which puts the trial seconds ahead of the primary.
+        for _ in range(2):
+            target.pd_server.kill()
+            target.start_pd()
+            target.reconnect()
+            target.timestamps(1)
+        delete_range(target, b"k/range/", b"k/range0")
+        assert read(target, b"k") == {}
+        deleted_by = target.timestamps(1)
+
+        # A switch below the delete's timestamp would make the feed back repeat it.
+        mirror("rewind")
+        wait_for("a complete copy", lambda: target.record()["frontier"])
+        mirror("switch", "--timeout", "60s")
+        wait_for("the timestamps to pass the trial's", lambda: target.timestamps(1) > deleted_by)
+        write(target, {b"k/later": b"v"})
+        mirror.reversed().catch_up()
+        assert read(source, b"k") == read(target, b"k") == {**data, b"k/later": b"v"}
         assert mirror("verify")["differing"] == 0
 
 
