@@ -133,11 +133,11 @@ pub(super) struct StoppedStores {
 
 #[derive(clap::Args)]
 pub(super) struct Clusters {
-    /// Comma-separated PD addresses of the source.
-    #[arg(long, value_name = "PD", value_delimiter = ',', global = true, env = "BASALT_MIRROR_FROM")]
+    /// Comma-separated PD addresses of the source. Without --from and --to, `BASALT_MIRROR_FROM` has them.
+    #[arg(long, value_name = "PD", value_delimiter = ',', global = true)]
     from: Vec<String>,
-    /// Comma-separated PD addresses of the target.
-    #[arg(long, value_name = "PD", value_delimiter = ',', global = true, env = "BASALT_MIRROR_TO")]
+    /// Comma-separated PD addresses of the target. Without --from and --to, `BASALT_MIRROR_TO` has them.
+    #[arg(long, value_name = "PD", value_delimiter = ',', global = true)]
     to: Vec<String>,
     /// Trusted CA certificates for --from (PEM). With --from-cert and --from-key, its connections use mutual TLS.
     #[arg(long, value_name = "FILE", global = true, requires_all = ["from_cert", "from_key"])]
@@ -173,14 +173,24 @@ pub(super) struct Address {
 impl Clusters {
     /// Returns --from and --to, whose endpoints are empty if the flag is missing.
     pub(super) fn addresses(&self) -> [Address; 2] {
-        let address = |flag, endpoints: &[String], paths: [&Option<PathBuf>; 3]| {
+        // A command that names one cluster must not affect the other.
+        let has_flags = !self.from.is_empty() || !self.to.is_empty();
+        let endpoints = |given: &[String], variable| -> Vec<String> {
+            let text = if has_flags { given.join(",") } else { std::env::var(variable).unwrap_or_default() };
+            text.split(',').filter(|endpoint| !endpoint.is_empty()).map(String::from).collect()
+        };
+        let address = |flag, endpoints: Vec<String>, paths: [&Option<PathBuf>; 3]| {
             let [ca_path, cert_path, key_path] = paths.map(|path| path.clone().unwrap_or_default());
             let tls = net::TlsConfig { ca_path, cert_path, key_path, cert_allowed_cn: Vec::new() };
-            Address { flag, endpoints: endpoints.into(), tls, retry_timeout: self.retry_timeout }
+            Address { flag, endpoints, tls, retry_timeout: self.retry_timeout }
         };
         [
-            address("--from", &self.from, [&self.from_cacert, &self.from_cert, &self.from_key]),
-            address("--to", &self.to, [&self.to_cacert, &self.to_cert, &self.to_key]),
+            address(
+                "--from",
+                endpoints(&self.from, "BASALT_MIRROR_FROM"),
+                [&self.from_cacert, &self.from_cert, &self.from_key],
+            ),
+            address("--to", endpoints(&self.to, "BASALT_MIRROR_TO"), [&self.to_cacert, &self.to_cert, &self.to_key]),
         ]
     }
 }

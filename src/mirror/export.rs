@@ -8,6 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use backup::Progress;
 use mirror::{Lost, Options, Side};
+use pd_client::MirrorRole;
 use serde_json::{Value, json};
 
 /// Writes the file, and returns its number of lines once it is durable. Returns `None` if the rewind had already begun.
@@ -17,13 +18,19 @@ pub(super) async fn save(
     stopped: &[u64],
     progress: &dyn Progress,
 ) -> Result<Option<u64>> {
+    // The export closes the cluster. Only after that can an existing file be the result of the same command.
+    let has_begun = sides[1].record().await?.role != MirrorRole::Primary;
+    ensure!(!path.exists() || (has_begun && path.is_file()), "{} exists; name a new file", path.display());
     let partial = path.with_added_extension("partial");
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial);
     let file = file.with_context(|| format!("failed to create {}", partial.display()))?;
     let saved = write(sides, (file, &partial), path, stopped).await;
     drop(std::fs::remove_file(&partial));
     if matches!(saved, Ok(None)) && !path.exists() {
-        progress.note("warning: nothing was exported, because an earlier command has begun the rewind");
+        progress.note("warning: nothing was exported, because the cluster is a standby already, or is becoming one");
+    }
+    if saved.is_err() && sides[1].record().await.is_ok_and(|record| record.role == MirrorRole::Fenced) {
+        progress.note(&format!("warning: {} accepts no writes until `basalt mirror rewind` succeeds", sides[1]));
     }
     saved
 }

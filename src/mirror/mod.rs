@@ -112,7 +112,7 @@ async fn stop(addresses: &[Address; 2], display: &Display) -> Result<Report> {
     if let [(_, first), (_, second)] = &sides[..] {
         let pair = mirror::Pair::read([first, second]).await?;
         if matches!(pair.state, mirror::State::Foreign(_)) {
-            bail!("{}, naming only that cluster or its own pair", pair.describe());
+            bail!(pair.describe());
         }
     }
     sides.sort_by_key(|(record, _)| record.is_primary());

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use backup::Progress as _;
 use mirror::{Pair, Promotion, Side, State};
+use pd_client::{MirrorRecord, MirrorRole};
 
 use super::args::{Address, PromoteArgs};
 use super::report::{self, Report};
@@ -13,19 +14,15 @@ use crate::backup::progress::Display;
 /// How long the primary gets to show that it is alive.
 const PROBE_TIME: Duration = Duration::from_secs(2);
 
-pub(super) async fn run([mut from, to]: [Address; 2], args: &PromoteArgs, display: &Display) -> Result<Report> {
+pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &Display) -> Result<Report> {
     let standby = to.connect().await?;
     let record = standby.record().await?;
-    if !from.is_given() {
-        from.endpoints = record.peer.endpoints.split(',').map(String::from).collect();
-    }
-    let is_undecided = record.role == pd_client::MirrorRole::Standby || record.role == pd_client::MirrorRole::Trial;
-    if !args.trial && is_undecided && is_primary_alive(&from, &standby, record.frontier).await? {
-        let primary = from.endpoints.join(",");
+    if !args.trial && record.role != MirrorRole::Independent && is_primary_alive(from, &standby, &record).await? {
+        let primary = &record.peer.endpoints;
         if !args.force {
             bail!(
                 "the primary {primary} still responds, and a promotion would lose its later writes; use `basalt mirror \
-                 switch`, or keep its clients away and add --force"
+                 switch` or `promote --trial`, or keep its clients away and add --force"
             );
         }
         display.note(&format!("warning: {primary} still responds and accepts writes, which {standby} will not get"));
@@ -38,21 +35,33 @@ pub(super) async fn run([mut from, to]: [Address; 2], args: &PromoteArgs, displa
     Ok(report::promoted(&standby, &record.peer.endpoints, args.trial, &rewound))
 }
 
-/// The primary's certificates may be missing, so a frontier that moves counts too.
-async fn is_primary_alive(from: &Address, standby: &Side, frontier: u64) -> Result<bool> {
-    from.load()?;
-    let deadline = executor::now() + PROBE_TIME;
-    if let Ok(primary) = from.connect_to_pd(PROBE_TIME).await
-        && let Ok(pair) = Pair::read([&primary, standby]).await
-    {
-        return match pair.state {
-            State::Mirroring(0) | State::Trial(1) => Ok(true),
-            State::Opening(1) | State::Diverged(1) => bail!("{}", pair.describe()),
-            _ => Ok(false),
-        };
+/// Returns whether a promotion that is not yet decided would leave two primaries.
+async fn is_primary_alive(mut from: Address, standby: &Side, record: &MirrorRecord) -> Result<bool> {
+    let is_decided =
+        record.is_primary() || (record.role, record.next_role) == (MirrorRole::Rewinding, MirrorRole::Primary);
+    let (deadline, recorded) =
+        (executor::now() + PROBE_TIME, record.peer.endpoints.split(',').map(String::from).collect());
+    let mut candidates: Vec<Vec<String>> = vec![std::mem::take(&mut from.endpoints), recorded];
+    candidates.dedup();
+    for endpoints in candidates.into_iter().filter(|endpoints| !endpoints.is_empty()) {
+        from.endpoints = endpoints;
+        from.load()?;
+        if let Ok(primary) = from.connect_to_pd(PROBE_TIME).await
+            && primary.pd.cluster_id() == record.peer.cluster_id
+            && let Ok(pair) = Pair::read([&primary, standby]).await
+        {
+            return match pair.state {
+                State::Opening(1) | State::Diverged(1) => bail!("{}", pair.describe()),
+                _ => Ok(!is_decided && pair.records[0].is_primary()),
+            };
+        }
     }
-    // The mirror may still write what it had read before the failure.
+    if record.role != MirrorRole::Standby {
+        return Ok(false);
+    }
+    // The primary's certificates may be missing, so a frontier that moves counts too. The mirror may still write what it
+    // had read before a failure.
     executor::sleep_until(deadline).await;
-    let age = base::TimeStamp(standby.record().await?.frontier.saturating_sub(frontier)).millis();
+    let age = base::TimeStamp(standby.record().await?.frontier.saturating_sub(record.frontier)).millis();
     Ok(age >= PROBE_TIME.as_millis() as u64 * 3 / 4)
 }

@@ -64,7 +64,10 @@ pub(super) fn compared(result: &Comparison, has_repaired: bool) -> Report {
 }
 
 pub(super) fn switched([from, to]: [&Side; 2], Switched { frontier, pause }: &Switched) -> Report {
-    let mut text = format!("{to} is the primary, and has every commit of {from}; connect the clients to it");
+    let mut text = match pause {
+        Some(_) => format!("{to} is the primary, and has every commit of {from}; connect the clients to it"),
+        None => format!("{to} is the primary since an earlier command, and {from} its standby"),
+    };
     text += &format!("\n  switched at  {}", Moment(*frontier));
     text.extend(pause.map(|pause| format!("\n  pause        {:.2} s", pause.as_secs_f64())));
     Report::new(text, json!({ "frontier": frontier, "pause_seconds": pause.map(|pause| pause.as_secs_f64()) }))
@@ -85,7 +88,7 @@ pub(super) fn promoted(side: &Side, peer: &str, is_trial: bool, rewound: &Rewoun
 pub(super) fn promoted_before(side: &Side, rewound: &Rewound) -> Report {
     let text =
         format!("{side} is already the primary; it took over with the commits up to {}", Moment(rewound.frontier));
-    Report::new(text, rewound_json(rewound))
+    Report::new(text + &changed_ranges(rewound, "may differ"), rewound_json(rewound))
 }
 
 pub(super) fn rewound([from, to]: [&Side; 2], rewound: Option<&Rewound>, exported: Option<u64>) -> Report {

@@ -2,7 +2,8 @@
 
 import json
 
-from client.backups import read, write
+from client.backups import COMMAND_SECONDS, read, write
+from client.mirrors import RECORD_KEY
 from test_mirror_standby import refuses_writes
 from test_range_deletes import delete_range
 
@@ -45,6 +46,7 @@ def test_the_lost_writes_of_a_killed_primary_are_exported(mirror, tmp_path):
     taken, file = tmp_path / "taken", tmp_path / "lost.jsonl"
     taken.write_text("other writes")
     assert "exists; name a new file" in back.error("rewind", "--export", taken)
+    assert source.record()["role"] == "primary"
     assert taken.read_text() == "other writes" and read(source, b"k")[b"k/new"] == b"lost"
 
     result = back("rewind", "--export", file)
@@ -77,6 +79,50 @@ def test_a_living_primary_is_replaced_only_by_force(mirror):
     assert "still responds and accepts writes" in mirror("promote", "--force")["messages"]
     # The wrong direction would give up the writes of the new primary.
     assert "was promoted" in mirror.error("rewind", "--discard")
+    assert "was promoted" in back.error("promote", "--force")
     result = back("rewind", "--discard")
     assert result["rewound"] and result["removed"] >= len(LOST) and result["exported"] is None
     assert_mirrors_back(back)
+
+
+def test_keys_that_only_a_trial_has_deleted_are_exported(mirror, tmp_path):
+    source, target, file = mirror.source, mirror.target, tmp_path / "lost.jsonl"
+    write(source, MIRRORED)
+    with mirror.following():
+        pass
+    mirror("promote", "--trial")
+    delete_range(target, b"k/range/", b"k/range0")
+    source.kill()
+    for _ in range(2):
+        assert mirror.only(target)("promote")["changed_ranges"] == [[b"k/range/".hex(), b"k/range0".hex()]]
+
+    source.restart()
+    mirror.reversed()("rewind", "--export", file)
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    assert [(line["type"], line["key"], line["value"]) for line in lines] == [("put", b"k/range/1".hex(), b"1".hex())]
+
+
+def test_an_interrupted_trial_does_not_become_a_promotion(mirror):
+    with mirror.following():
+        pass
+    record = mirror.target.record()
+    record.update(role="rewinding", next_role="trial", generation=record["generation"] + 1)
+    mirror.target.etcd_put(RECORD_KEY, json.dumps({"format": 1, "record": record}).encode())
+    assert "promote --trial" in mirror("status")["summary"]
+    assert "still responds" in mirror.error("promote")
+    mirror("promote", "--trial")
+    assert mirror("status")["state"] == "trial"
+
+
+def test_a_switch_with_swapped_addresses_fails(mirror):
+    with mirror.following():
+        assert "has always been the primary" in mirror.reversed().error("switch")
+
+
+def test_run_ends_with_the_mirror_although_the_standby_is_gone(mirror):
+    mirror("start")
+    with mirror.running("--retry-timeout", "1s") as run:
+        mirror.catch_up()
+        mirror.target.kill()
+        mirror.only(mirror.source)("stop")
+        assert run.wait(COMMAND_SECONDS) == 0

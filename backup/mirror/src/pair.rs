@@ -119,7 +119,11 @@ impl<'a> Pair<'a> {
             }
             State::Foreign(side) => {
                 let (own, peer) = (self.sides[side], &self.records[side].peer.endpoints);
-                format!("{own} is in a mirror with another cluster, at {peer}; end that with `basalt mirror stop`")
+                let which =
+                    if *peer == self.sides[1 - side].to_string() { "the one that was earlier at" } else { "at" };
+                format!(
+                    "{own} is in a mirror with another cluster, {which} {peer}; end that with `basalt mirror stop --to {own}`"
+                )
             }
             State::OneSided(side) if self.records[side].role != MirrorRole::Rewinding => {
                 let own = self.sides[side];
@@ -147,7 +151,12 @@ impl<'a> Pair<'a> {
                 format!("{} is becoming the standby; `basalt mirror run` finishes that", self.sides[side])
             }
             State::Promoting(side) => {
-                format!("{} is about to accept writes; repeat `basalt mirror promote` or `stop`", self.sides[side])
+                let command = match self.records[side].next_role {
+                    MirrorRole::Trial => "promote --trial",
+                    MirrorRole::Primary => "promote",
+                    _ => "stop",
+                };
+                format!("{0} is about to accept writes; repeat `basalt mirror {command} --to {0}`", self.sides[side])
             }
             State::Diverged(side) => {
                 let (own, other) = named(side);

@@ -24,7 +24,9 @@ pub fn promote<'a>(standby: &'a Side, promotion: &'a Promotion, progress: &'a dy
         loop {
             let seen = standby.record().await?;
             if seen.role == wanted && (promotion.is_trial || seen.epoch > 0) {
-                return Ok(Rewound::at(if promotion.is_trial { seen.frontier } else { seen.promoted_at }));
+                let mut rewound = Rewound::at(if promotion.is_trial { seen.frontier } else { seen.promoted_at });
+                rewound.changed = standby.changed_at_promotion().await?;
+                return Ok(rewound);
             }
             let attempt = async {
                 check(standby, &seen, promotion).await?;
@@ -51,6 +53,8 @@ async fn check(standby: &Side, record: &MirrorRecord, promotion: &Promotion) -> 
     let refuse = |reason: &str| Err(Error::Refused(format!("{standby} {reason}")));
     if record.role == MirrorRole::Independent {
         return refuse("is no standby");
+    } else if record.role == MirrorRole::Fenced && record.fence_ms == 0 {
+        return refuse("was closed for an export; finish `basalt mirror rewind`, or open it with `basalt mirror stop`");
     } else if record.is_primary() {
         return refuse("is the primary; name the standby with --to");
     } else if record.frontier == 0 {

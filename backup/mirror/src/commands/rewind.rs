@@ -5,8 +5,10 @@ use std::time::Duration;
 use backup::Progress;
 use client::{Change, ChangeFeed, Extras, FeedOptions, KeyRange, LockPolicy};
 use pd_client::{MirrorRecord, MirrorRole};
+use proto::cdcpb::event::Row;
 
 use crate::roles::finish_rewinding;
+use crate::rows::Query;
 use crate::{Command, Error, Options, Pair, Result, Rewound, Side, State, keys};
 
 /// A write of a former primary that the new one lacks.
@@ -50,6 +52,10 @@ pub fn export<'a>(
             ..record.with_role(MirrorRole::Fenced)
         };
         let fenced = former.update(seen, fence).await?;
+        // A trial may have deleted these keys on the new primary, so that this cluster has their only copy.
+        for range in keys::cut(&sides[0].changed_at_promotion().await?, &keys::parts(former.api, false)) {
+            Box::pin(export_rows(former, range, Query::rows(since, options.page_bytes), sink)).await?;
+        }
         for range in keys::parts(former.api, false) {
             Box::pin(export_range((former, &fenced), range, (since, options), sink)).await?;
         }
@@ -57,6 +63,23 @@ pub fn export<'a>(
         let ranges = keys::union(gaps.iter().filter_map(keys::of_gap));
         ranges.into_iter().map(Lost::Range).try_for_each(sink).map(|()| true)
     })
+}
+
+async fn export_rows(
+    former: &Side,
+    range: KeyRange,
+    query: Query,
+    sink: &mut dyn FnMut(Lost) -> Result<()>,
+) -> Result<()> {
+    let mut rest = Some(range);
+    while let Some(range) = rest {
+        let (covered, rows) = former.read_values(&range, query).await?;
+        for Row { key, value, start_ts, commit_ts, expire_ts_unix_secs: expires, .. } in rows {
+            sink(Lost::Change(Change { key, value: Some(value), start_ts, commit_ts, expires, ..Change::default() }))?;
+        }
+        rest = range.after(&covered);
+    }
+    Ok(())
 }
 
 async fn export_range(

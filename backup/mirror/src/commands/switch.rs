@@ -62,6 +62,18 @@ pub fn switch<'a>(
                     Err(Error::Superseded) => None,
                     opened => Some(opened?.frontier),
                 },
+                State::Rewinding(0) | State::Mirroring(1) if successor.epoch == 0 => {
+                    return Err(Error::Refused(format!(
+                        "{} has always been the primary; name the standby with --to",
+                        sides[1]
+                    )));
+                }
+                State::Mirroring(1) if successor.role == MirrorRole::Fenced => {
+                    return Err(Error::Refused(format!(
+                        "a switch away from {} is running; see `basalt mirror status`",
+                        sides[1]
+                    )));
+                }
                 State::Rewinding(0) | State::Mirroring(1) => Some(successor.promoted_at),
                 _ => return Err(pair.refusal()),
             };
@@ -88,7 +100,7 @@ async fn check(pair: &Pair<'_>, options: &SwitchOptions, progress: &dyn Progress
     if lag > options.timeout / 2 {
         let (seconds, hint) = (lag.as_secs_f64(), wait::hint(standby));
         return Err(Error::Refused(format!(
-            "{target} is {seconds:.1} s behind, which is over half of --timeout; {hint}"
+            "{target} is {seconds:.1} s behind, which is over half of --timeout; raise that, or reduce the lag: {hint}"
         )));
     }
     source

@@ -8,7 +8,7 @@ use client::{KeyRange, Region};
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::basalt::MirrorRequest;
 
-use crate::side::Lanes;
+use crate::side::{Lanes, PROMOTION_GAP};
 use crate::{Result, Side, keys};
 
 /// The regions that are rewound at a time. Most have nothing to remove, and cost one round trip.
@@ -134,7 +134,7 @@ async fn become_writable(side: &Side, seen: &MirrorRecord, rewound: &Rewound, us
     if role == MirrorRole::Primary {
         // The former primary will need these ranges as they are here.
         for (number, range) in rewound.changed.iter().enumerate() {
-            let (name, range) = (format!("promotion-{number}"), keys::to_stored(range.encode()));
+            let (name, range) = (format!("{PROMOTION_GAP}{number}"), keys::to_stored(range.encode()));
             side.retry("record a gap", async || Ok(side.pd.put_mirror_gap(&name, range.clone(), true).await?)).await?;
         }
     }

@@ -123,11 +123,13 @@ impl<'a> Follower<'a> {
 
     fn report_stall(&self, feed: &ChangeFeed<'_>, advanced_at: Instant) {
         if executor::now().since(advanced_at) > STALL_TIME {
-            let waits = || match feed.has_scanned() {
+            let waits = || {
+                match feed.has_scanned() {
                 true => {
-                    "a long transaction, a flashback or a region without a quorum holds the primary's feed up".into()
+                    "a long transaction, a flashback or a region without a quorum holds the primary's feed up; see `basalt ctl locks`".into()
                 }
                 false => "the primary is still sending earlier changes".into(),
+            }
             };
             self.obstacle
                 .replace(Some(feed.last_failure().map_or_else(waits, |cause| format!("on the primary, {cause}"))));

@@ -22,6 +22,7 @@ use session::Session;
 
 /// The pause while there is nothing to do, as during a trial.
 const IDLE_PAUSE: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A session that has lasted this long resets the backoff.
 const HEALTHY_TIME: Duration = Duration::from_secs(10);
 
@@ -51,6 +52,7 @@ pub fn run<'a>(sides: [&'a Side; 2], options: &'a Options, progress: &'a dyn Pro
                     executor::sleep(IDLE_PAUSE).await;
                     format!("waiting: {reason}")
                 }
+                Err(_) if Box::pin(has_ended(sides)).await? => return Ok(()),
                 Err(error) => {
                     backoff.wait().await;
                     format!("warning: {error}; retrying")
@@ -62,6 +64,26 @@ pub fn run<'a>(sides: [&'a Side; 2], options: &'a Options, progress: &'a dyn Pro
             }
         }
     })
+}
+
+/// Returns whether a cluster that responds has left the mirror. The other may be gone for good.
+///
+/// # Errors
+/// It is in a mirror with a third cluster, which may have the addresses of the other.
+async fn has_ended(sides: [&Side; 2]) -> Result<bool> {
+    for (side, other) in [(sides[0], sides[1]), (sides[1], sides[0])] {
+        let Ok(Ok(Some(record))) = executor::timeout(PROBE_TIMEOUT, Box::pin(side.pd.mirror_record())).await else {
+            continue;
+        };
+        if record.role == MirrorRole::Independent {
+            return Ok(true);
+        } else if record.peer.cluster_id != other.pd.cluster_id() {
+            return Err(Error::Refused(format!(
+                "{side} is now in a mirror with a new cluster; start this command again"
+            )));
+        }
+    }
+    Ok(false)
 }
 
 enum Step {

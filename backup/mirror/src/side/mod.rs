@@ -15,6 +15,7 @@ use proto::kvrpcpb::ApiVersion;
 use proto::rpc::CallContext;
 
 use crate::{Error, Result};
+pub(crate) use record::PROMOTION_GAP;
 pub(crate) use regions::Lanes;
 use regions::RegionCache;
 

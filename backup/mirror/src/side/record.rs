@@ -3,15 +3,17 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use client::{Attempt, Backoff, Failure};
+use client::{Attempt, Backoff, Failure, KeyRange};
 use futures_util::future::join_all;
-use pd_client::MirrorRecord;
+use pd_client::{MirrorGap, MirrorRecord};
 use proto::basalt::{MirrorClient, MirrorRequest};
 use proto::kvrpcpb::Context;
 
 use super::Side;
-use crate::{Error, Result};
+use crate::{Error, Result, keys};
 
+/// The prefix of the names of the gaps that a promotion records.
+pub(crate) const PROMOTION_GAP: &str = "promotion-";
 /// A node's lease on a record, and a margin for the rates of clocks.
 const LEASE: Duration = Duration::from_millis(3300);
 /// How long a store may take to confirm a role that needs all of them.
@@ -21,6 +23,13 @@ impl Side {
     /// Returns the record; the default if there is none.
     pub async fn record(&self) -> Result<MirrorRecord> {
         self.retry("read the mirror's record", async || Ok(self.pd.mirror_record().await?.unwrap_or_default())).await
+    }
+
+    /// Returns the user keys that a promotion could not take back to its frontier, until the former primary has followed.
+    pub(crate) async fn changed_at_promotion(&self) -> Result<Vec<KeyRange>> {
+        let (_, gaps) = self.retry("read the gaps", async || Ok(self.pd.mirror_record_and_gaps().await?)).await?;
+        let is_of_promotion = |gap: &&MirrorGap| String::from_utf8_lossy(&gap.key).contains(PROMOTION_GAP);
+        Ok(keys::union(gaps.iter().filter(is_of_promotion).filter_map(keys::of_gap)))
     }
 
     /// Stores `change` of the record, for as long as that has the generation of `seen`. Returns the stored record.
