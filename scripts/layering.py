@@ -114,8 +114,8 @@ MODULE_ORDER = {
     "service": "config shared types state request raw txn split raft deadlock dispatch backup_file backup import cdc "
     "log_backup metering mirror",
     "server": "config error log_place ident state_file node inventory encryption reserve_files log_dir coordinator "
-    "disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey settings status control "
-    "lock_search lock_resolver dispatch shutdown readiness startup core_main",
+    "disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey settings status "
+    "control lock_search lock_resolver dispatch shutdown readiness startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }

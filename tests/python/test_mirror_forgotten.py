@@ -22,8 +22,13 @@ def summaries(site):
 
 
 def wait_for_findings(site, *kinds):
+    """Waits for exactly these findings of the mirror. The machine's disk may add others."""
+
+    def shown():
+        return [{kind for kind in found if kind.startswith("mirror-")} for found in verdicts(site.pd_address)]
+
     site.ctl("config", "set", "max-replicas", "1")
-    wait_for(f"the findings {kinds}", lambda: verdicts(site.pd_address) == [set(kinds)] * 3)
+    wait_for(f"the findings {kinds}", lambda: shown() == [set(kinds)] * 3)
 
 
 def test_both_clusters_show_their_role_and_a_growing_lag(mirror):

@@ -27,6 +27,8 @@ const UNCHECKED: &[&str] = &[
     "BackupRequest.end_version WriteBatch.commit_ts RawWriteBatch.ts RewriteRule.new_timestamp ReadState.safe_ts
      ReadIndexRequest.start_ts PrepareFlashbackToVersionRequest.start_ts FlashbackToVersionRequest.start_ts
      FlashbackToVersionRequest.commit_ts",
+    // Only for administrators. A mirror's timestamps are those of another cluster.
+    "MirrorRequest",
     // PD's handler decides.
     "ReportMinResolvedTsRequest.min_resolved_ts SetExternalTimestampRequest.timestamp
      UpdateGCSafePointRequest.safe_point UpdateGCSafePointV2Request.safe_point

@@ -102,7 +102,7 @@ fn triggering_fault(bug: InjectedBug) -> Option<Fault> {
         }
         InjectedBug::WithdrawalNotSent | InjectedBug::WithdrawalIgnoresLease => Some(Fault::MutedLeader),
         InjectedBug::CasSkipsTermCheck => Some(Fault::TransferAndBack),
-        InjectedBug::UnloggedApplyNotMarked => Some(Fault::KillSlowLeader),
+        InjectedBug::UnloggedApplyNotMarked | InjectedBug::NewLeaderReadsBeforeApply => Some(Fault::KillSlowLeader),
         InjectedBug::RemovedShardLosesTombstones => Some(Fault::Kill),
         InjectedBug::LeaseStartsAtResponse | InjectedBug::PromiseStartsAtResponse => Some(Fault::DelayedResponses),
         InjectedBug::LostShardTakenAsNew => Some(Fault::LostFiles),
