@@ -70,7 +70,10 @@ async fn a_lagging_survivor_forces_a_new_group() {
     members.wait_for_healthy_voters(0, 3);
     members.running[0] = None;
     members.leader();
-    assert!(refusal(&members, 0, &["--force-new-cluster"]).contains("would split a working group"));
+    // The member may have stopped before it had stored the others' URLs.
+    let member = |index: usize| format!("m{index}=http://{}", members.addresses[index]);
+    let flags = ["--force-new-cluster", "--initial-cluster", &[0, 1, 2].map(member).join(",")];
+    assert!(refusal(&members, 0, &flags).contains("would split a working group"));
     let before = jump_ahead(&cluster).await;
     members.running.fill_with(|| None);
 
