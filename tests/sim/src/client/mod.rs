@@ -84,6 +84,8 @@ pub struct Client {
     pub(crate) codec: KeyCodec,
     /// One attempt in this many is cancelled shortly after it starts. 0 means never.
     cancel_one_in: u64,
+    /// Whether the cluster's role in a mirror may refuse a write.
+    expects_refusals: bool,
     /// Number of failed attempts.
     pub retries: Cell<u64>,
     /// The timeout of one attempt.
@@ -116,6 +118,7 @@ impl Client {
             uses_batches: true,
             codec: KeyCodec::V1,
             cancel_one_in: 0,
+            expects_refusals: false,
             retries: Cell::new(0),
             timeout: Cell::new(TIMEOUT),
         }
@@ -129,6 +132,10 @@ impl Client {
 
     pub(crate) fn with_codec(self, codec: KeyCodec) -> Client {
         Client { codec, ..self }
+    }
+
+    pub(crate) fn expecting_refusals(self) -> Client {
+        Client { expects_refusals: true, ..self }
     }
 
     /// Makes the client cancel one attempt in `one_in`.

@@ -36,6 +36,8 @@ impl Client {
             };
             match result {
                 Ok((error, value)) if error.is_empty() => break Ok(value),
+                // A node may still have the role that a mirror has just ended.
+                Ok((error, _)) if self.expects_refusals && error.starts_with("this cluster ") => break Err(error),
                 Ok((error, _)) => {
                     assert!(error.starts_with(UNDETERMINED), "a valid request failed: {error}");
                     call.unknown_attempts += 1;

@@ -173,7 +173,8 @@ impl Operator {
         if self.commands.api != ApiVersion::V2 {
             return;
         }
-        let (client, key) = (Client::new(&site::endpoints(site)).with_codec(KeyCodec::V2), Bytes::from(RAW_KEY));
+        let (client, key) =
+            (Client::new(&site::endpoints(site)).with_codec(KeyCodec::V2).expecting_refusals(), Bytes::from(RAW_KEY));
         let check = async || {
             let (found, expected) = (client.get(&key, None).await, self.raw_value.borrow().clone());
             if let (CallResult::Done(found), Some(expected)) = (found, expected) {
@@ -193,7 +194,7 @@ impl Operator {
 
     /// Removes the raw key, which the run's own workloads do not know.
     pub(super) async fn clean_up(&self) {
-        let client = Client::new(&site::endpoints(self.sites[0])).with_codec(KeyCodec::V2);
+        let client = Client::new(&site::endpoints(self.sites[0])).with_codec(KeyCodec::V2).expecting_refusals();
         while self.commands.api == ApiVersion::V2 && client.delete(&RAW_KEY.into()).await.result != CallResult::Done(())
         {
             executor::sleep(PAUSE).await;
