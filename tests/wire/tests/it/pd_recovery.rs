@@ -70,19 +70,19 @@ async fn a_lagging_survivor_forces_a_new_group() {
     members.wait_for_healthy_voters(0, 3);
     members.running[0] = None;
     members.leader();
-    // The member may have stopped before it had stored the others' URLs.
+    // Any member may have stopped before it had stored the others' URLs.
     let member = |index: usize| format!("m{index}=http://{}", members.addresses[index]);
     let flags = ["--force-new-cluster", "--initial-cluster", &[0, 1, 2].map(member).join(",")];
     assert!(refusal(&members, 0, &flags).contains("would split a working group"));
     let before = jump_ahead(&cluster).await;
     members.running.fill_with(|| None);
 
-    members.start_member(0, &["--force-new-cluster"]);
+    members.start_member(0, &flags);
     cluster.pd.clone_from(&members.addresses[0]);
     assert!(timestamp(&cluster.pd).await > before);
     check_resumed(&cluster);
-    assert!(refusal(&members, 1, &[]).contains("another member has replaced"));
-    assert!(refusal(&members, 2, &["--force-new-cluster"]).contains("another member has replaced"));
+    assert!(refusal(&members, 1, &flags[1..]).contains("another member has replaced"));
+    assert!(refusal(&members, 2, &flags).contains("another member has replaced"));
 
     members.join(3, 0);
     members.wait_for_healthy_voters(0, 2);
