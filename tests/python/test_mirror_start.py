@@ -63,5 +63,5 @@ def test_a_killed_copy_resumes_and_includes_the_changes_since(mirror):
         mirror.catch_up()
         assert read(target, b"k") == {key: value for key, value in {**data, **changes}.items() if value}
         assert (mirror("status")["copy"], mirror("verify")["differing"]) == (None, 0)
-    # A copy that had begun anew would have lost this mark, and compared instead.
+    # A copy that had started over would have lost this mark, and compared instead.
     assert target.record()["is_first_copy"] and "compared again" not in mirror.log.read_text()
