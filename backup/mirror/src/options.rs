@@ -20,6 +20,9 @@ pub struct Options {
     /// Each feed's memory for one batch of changes.
     #[default(32 << 20)]
     pub feed_bytes: usize,
+    /// The range deletes that may wait for a checkpoint. Beyond that, their ranges are compared instead.
+    #[default(4096)]
+    pub deletes_max: usize,
     /// How often a copy records its progress.
     #[default(Duration::from_secs(10))]
     pub copy_step: Duration,

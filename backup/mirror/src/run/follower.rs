@@ -13,6 +13,7 @@ use executor::Notify;
 use futures_util::future::select_all;
 use pd_client::MirrorRole;
 
+use super::deletes::{Delete, Deletes};
 use super::session::Session;
 use crate::Result;
 use crate::rows::row_of;
@@ -23,25 +24,13 @@ const FENCED_LOCK_WAIT: Duration = Duration::from_millis(200);
 /// How long a feed stands still before the record says so.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// A range delete of the primary.
-#[derive(Clone)]
-pub(super) struct Delete {
-    pub(super) range: KeyRange,
-    pub(super) ts: u64,
-    /// Whether it stands for any number of deletes, so that its range must be reconciled.
-    pub(super) is_unknown: bool,
-}
-
 pub(super) struct Follower<'a> {
     session: &'a Session<'a>,
     /// The keys of each feed, and the timestamp up to which its rows are written.
     feeds: Vec<(KeyRange, Cell<u64>)>,
     limit: Cell<u64>,
     changed: Notify,
-    /// The range deletes that the publisher has yet to apply.
-    pub(super) deletes: RefCell<Vec<Delete>>,
-    /// The last delete that may have removed rows before they were read.
-    pub(super) complete_from: Cell<u64>,
+    pub(super) deletes: RefCell<Deletes>,
     pub(super) last_commit: Cell<u64>,
     obstacle: &'a RefCell<Option<String>>,
 }
@@ -55,8 +44,7 @@ impl<'a> Follower<'a> {
             feeds: followed.map(|part| (part, Cell::new(checkpoint))).collect(),
             limit: Cell::new(if session.writer.side.is_tikv { checkpoint } else { u64::MAX }),
             changed: Notify::new(),
-            deletes: RefCell::default(),
-            complete_from: Cell::new(0),
+            deletes: RefCell::new(Deletes::new(session.options.deletes_max)),
             last_commit: Cell::new(0),
             obstacle,
         }
@@ -145,14 +133,16 @@ impl<'a> Follower<'a> {
                 continue;
             };
             if deleted.is_incomplete || deleted.is_unknown {
-                self.complete_from.set(self.complete_from.get().max(change.commit_ts));
+                let deletes = &mut *self.deletes.borrow_mut();
+                deletes.complete_from = deletes.complete_from.max(change.commit_ts);
             }
             let range = KeyRange { start: change.key, end: deleted.end };
             if writer.side.is_tikv && !deleted.is_unknown {
                 writer.write(std::mem::take(&mut rows)).await?;
                 writer.replace(&range, change.commit_ts, &[]).await?;
             } else {
-                self.deletes.borrow_mut().push(Delete { range, ts: change.commit_ts, is_unknown: deleted.is_unknown });
+                let ts = change.commit_ts;
+                self.deletes.borrow_mut().push(Delete { range, ts, unknown_until: deleted.is_unknown.then_some(ts) });
             }
         }
         writer.write(rows).await

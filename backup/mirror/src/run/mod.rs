@@ -3,6 +3,7 @@
 mod chores;
 mod claim;
 mod copy;
+mod deletes;
 mod follower;
 mod frontier;
 mod publisher;

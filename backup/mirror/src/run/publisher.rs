@@ -14,7 +14,8 @@ use futures_util::{TryStreamExt as _, stream};
 use pd_client::{MirrorGap, MirrorRecord, MirrorRole};
 
 use super::copy::Copy;
-use super::follower::{Delete, Follower};
+use super::deletes::Delete;
+use super::follower::Follower;
 use super::session::Session;
 use super::{frontier, reconcile};
 use crate::{Result, keys};
@@ -55,8 +56,7 @@ impl Publisher<'_> {
         let may_read = must_read || !record.pending.is_empty() || session.polled().is_some() || target.is_tikv;
         let (ts, gaps) = self.next_checkpoint(may_read, record.checkpoint).await?;
         let due: Vec<&MirrorGap> = gaps.iter().filter(|gap| self.is_due(gap, ts)).collect();
-        let is_lost = |delete: &Delete| delete.is_unknown && delete.ts <= ts;
-        if !may_read && (!due.is_empty() || self.follower.deletes.borrow().iter().any(is_lost)) {
+        if !may_read && (!due.is_empty() || self.follower.deletes.borrow().has_unknown(ts)) {
             return Ok(false);
         }
         let mut stale = self.apply_deletes(ts).await?;
@@ -70,7 +70,7 @@ impl Publisher<'_> {
             is_skipped |= has_changed || !self.has_published;
             last_commit = last_commit.max(if has_changed { ts } else { 0 });
         }
-        let mut complete_from = self.follower.complete_from.get().max(if is_skipped { ts } else { 0 });
+        let mut complete_from = self.follower.deletes.borrow().complete_from.max(if is_skipped { ts } else { 0 });
         let mut pending = record.pending;
         if !pending.is_empty() {
             pending = Box::pin(self.copy.step(&pending, record.is_first_copy, ts)).await?;
@@ -154,8 +154,8 @@ impl Publisher<'_> {
 
     /// Gives each key of the range deletes up to `ts` a version that deletes it. Returns the ranges of unknown ones.
     async fn apply_deletes(&self, ts: u64) -> Result<Vec<KeyRange>> {
-        let due: Vec<Delete> = self.follower.deletes.borrow_mut().extract_if(.., |delete| delete.ts <= ts).collect();
-        let (unknown, known): (Vec<_>, Vec<_>) = due.into_iter().partition(|delete| delete.is_unknown);
+        let due = self.follower.deletes.borrow_mut().take_due(ts);
+        let (unknown, known): (Vec<_>, Vec<_>) = due.into_iter().partition(|delete| delete.unknown_until.is_some());
         let apply = async |delete: Delete| self.session.writer.replace(&delete.range, delete.ts, &[]).await.map(drop);
         stream::iter(known.into_iter().map(Ok))
             .try_for_each_concurrent(DELETES_AT_ONCE, |delete| Box::pin(apply(delete)))

@@ -60,6 +60,7 @@ impl Commands {
             file_bytes: pick([1000, 10_000, 16 << 20]),
             feed_bytes: pick([30_000, 1 << 20, 32 << 20]),
             copy_step: Duration::from_millis(pick([50, 500, 10_000]) as u64),
+            deletes_max: pick([1, 3, 4096]),
             doubt: Duration::from_secs(20),
             pd_interval: Duration::from_secs(1),
         };
