@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 from client.backups import ask, random_pairs, raw_write, read, write
-from client.calls import MAX, get
+from client.calls import MAX, get, mvcc
 from client.mirrors import Commands, Mirror, Site
 from client.patience import wait_for
 from client.protos import kv
@@ -65,3 +65,28 @@ def test_a_killed_copy_resumes_and_includes_the_changes_since(mirror):
         assert (mirror("status")["copy"], mirror("verify")["differing"]) == (None, 0)
     # A copy that had started over would have lost this mark, and compared instead.
     assert target.record()["is_first_copy"] and "compared again" not in mirror.log.read_text()
+
+
+def test_a_copy_that_is_killed_before_its_first_step_misses_no_later_delete(mirror):
+    source, target = mirror.source, mirror.target
+    prefixes = [b"k%02d/" % number for number in range(24)]
+    source.split(b"", *prefixes)
+    data = {prefix + b"big": bytes(range(256)) * 256 for prefix in prefixes}
+    write(source, data)
+    mirror("start")
+
+    with mirror.running("--rate-limit", "64KiB", "--concurrency", 1):
+        wait_for("a copied key", lambda: ask(target, b"k00/big", mvcc(b"k00/big")).info.writes)
+    write(source, {b"k00/big": None})
+    with mirror.running():
+        mirror.catch_up()
+        assert read(target, b"k").keys() == data.keys() - {b"k00/big"}
+
+
+def test_the_first_frontier_is_readable_at_once(mirror):
+    write(mirror.source, {b"k": b"v"})
+    mirror("start")
+    with mirror.running():
+        # Without a pause, so that the node has not polled since.
+        frontier = next(filter(None, (mirror.target.record()["frontier"] for _ in range(1_000_000))))
+        assert ask(mirror.target, b"k", get(b"k", frontier)).value == b"v"

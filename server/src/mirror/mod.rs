@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base::{CoreId, Instant};
 use pd_client::{MirrorRecord, MirrorRole};
-use shard::{Access, CoreHost, MirrorView};
+use shard::{Access, CoreHost, InjectedBug, MirrorView};
 
 use crate::Node;
 use crate::coordinator::Coordinator;
@@ -47,7 +47,13 @@ pub(crate) async fn reload(coordinator: &Coordinator) -> Result<(), NodeError> {
             host.run_on(CoreId(core as u16), async |host: Rc<CoreHost>| host.invalidate_all_timestamps()).await;
         }
     }
-    host.node.resources.mirror.publish(view_of(&record, read_at));
+    let mut view = view_of(&record, read_at);
+    let has_bug = |bug| host.shards().iter().any(|shard| shard.ctx.config.is_injected(bug));
+    if view.access == Access::Fenced && record.fence_ms > 0 && has_bug(InjectedBug::MirrorFenceAdmitsWrites) {
+        view.access = Access::Open;
+    }
+    view.is_mirrored &= !has_bug(InjectedBug::MirrorOmitsGaps);
+    host.node.resources.mirror.publish(view);
     if known.is_none_or(|known| known.generation != record.generation) {
         tracing::info!(role = %record.role, record.generation, "the cluster has this role in its mirror");
         state.changed_at.set(read_at);

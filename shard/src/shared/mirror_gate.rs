@@ -41,6 +41,8 @@ pub enum ReadRefusal {
     NotYet(String),
     /// Its timestamp has turned out to be skipped. A repetition gets another from [`MirrorGate::read_ts`].
     Skipped(String),
+    /// The standby had no complete copy when the node last asked PD, at this time.
+    Incomplete(String, Instant),
     /// It never will be.
     Never(String),
 }
@@ -102,7 +104,7 @@ impl MirrorView {
         let frontier = self.frontier;
         if self.is_standby() && frontier == 0 {
             let text = "this cluster is a standby without a complete copy; see `basalt mirror status`";
-            return Err(ReadRefusal::Never(text.into()));
+            return Err(ReadRefusal::Incomplete(text.into(), self.read_at));
         } else if self.is_standby() && ts > frontier {
             return Err(ReadRefusal::NotYet(format!(
                 "this standby has the data up to {frontier}, and not yet at {ts}"
@@ -172,6 +174,22 @@ impl MirrorGate {
             Some(view) if ts.is_max() && view.is_standby() => TimeStamp(view.frontier),
             Some(view) => view.skipped_around(ts.0).map_or(ts, |(start, _)| TimeStamp(start)),
             None => ts,
+        }
+    }
+
+    /// Returns whether the data as of `ts` is here, unless GC has removed it.
+    #[inline]
+    pub fn has_snapshot(&self, ts: TimeStamp) -> bool {
+        self.view().is_none_or(|view| ts.0 >= view.readable_from && view.skipped_around(ts.0).is_none())
+    }
+
+    /// Checks that the changes after `ts` are here. A copy has only the newest version of each key, and no deletes.
+    pub fn check_changes_after(&self, ts: TimeStamp) -> Result<(), String> {
+        match self.view().map(|view| view.readable_from) {
+            Some(from) if ts.0 < from => Err(format!(
+                "the mirror has not copied the changes after timestamp {ts}; this cluster has those after {from}"
+            )),
+            _ => Ok(()),
         }
     }
 

@@ -263,6 +263,12 @@ pub enum InjectedBug {
     RangeCacheOutlivesDestruction,
     /// Writes from the core do not raise the write times, so prewrites overlook conflicts.
     WriteTimesIgnoreWrites,
+    /// A cluster accepts writes while its mirror switches.
+    MirrorFenceAdmitsWrites,
+    /// A mirror's rewind removes only locks.
+    RewindKeepsVersions,
+    /// The nodes of a mirror's primary record no gaps.
+    MirrorOmitsGaps,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

@@ -156,7 +156,9 @@ class Mirror(Commands):
 
     def _frontier_above(self, ts: int) -> int:
         record = self.target.record()
-        return record["frontier"] if record["role"] == "standby" and record["frontier"] > ts else 0
+        # A restarted PD is ahead of the clock, so the moment of a rewind may be ahead of the primary.
+        least = max(ts + 1, record["readable_from"])
+        return record["frontier"] if record["role"] == "standby" and record["frontier"] >= least else 0
 
     @contextmanager
     def following(self, *start_flags: Word) -> Iterator["subprocess.Popen[bytes]"]:

@@ -77,7 +77,8 @@ def half_of_capacity(bed, seconds):
     """Returns the flags of a load at half of the rate that a cluster without a mirror reaches."""
     capacity, _ = commit(bed, seconds)
     print(f"capacity without a mirror: {capacity:.0f} commits/s")
-    return "--no-load", f"--rate={capacity / 2:.0f}"
+    # With few commits in flight, the load would slow down whenever the standby takes the CPUs.
+    return "--no-load", f"--rate={capacity / 2:.0f}", "--in-flight=4096"
 
 
 def lag(args):
@@ -170,13 +171,7 @@ def loaded(megabytes, args):
 
 
 def check_has(bed, key):
-    """A node learns of the first frontier a moment after PD, and refuses reads until then."""
-
-    def read():
-        answer = bed.ask(key, calls.get(key, bed.cluster.timestamps(1)))
-        return [] if "without a complete copy" in str(answer.error) else [answer]
-
-    [answer] = wait_for("a readable copy", read)
+    answer = bed.ask(key, calls.get(key, bed.cluster.timestamps(1)))
     assert answer.value, answer
 
 

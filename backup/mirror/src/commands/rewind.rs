@@ -7,7 +7,7 @@ use client::{Change, ChangeFeed, Extras, FeedOptions, KeyRange, LockPolicy};
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::cdcpb::event::Row;
 
-use crate::roles::finish_rewinding;
+use crate::roles::{end_flashbacks, finish_rewinding};
 use crate::rows::Query;
 use crate::{Command, Error, Options, Pair, Result, Rewound, Side, State, keys};
 
@@ -52,6 +52,7 @@ pub fn export<'a>(
             ..record.with_role(MirrorRole::Fenced)
         };
         let fenced = former.update(seen, fence).await?;
+        Box::pin(end_flashbacks(former, &fenced)).await?;
         // A trial may have deleted these keys on the new primary, so that this cluster has their only copy.
         for range in keys::cut(&sides[0].changed_at_promotion().await?, &keys::parts(former.api, false)) {
             Box::pin(export_rows(former, range, Query::rows(since, options.page_bytes), sink)).await?;

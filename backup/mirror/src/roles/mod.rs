@@ -6,4 +6,4 @@ pub(crate) mod tikv_guards;
 
 pub(crate) use open::open;
 pub use rewinding::Rewound;
-pub(crate) use rewinding::finish_rewinding;
+pub(crate) use rewinding::{end_flashbacks, finish_rewinding};

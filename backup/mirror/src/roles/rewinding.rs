@@ -106,6 +106,21 @@ async fn remove_above(side: &Side, record: &MirrorRecord, progress: &dyn Progres
     Ok(rewound.take())
 }
 
+/// Ends the flashbacks of a fenced cluster. Their regions would never resolve another timestamp.
+pub(crate) async fn end_flashbacks(side: &Side, fenced: &MirrorRecord) -> Result<()> {
+    side.announce(fenced).await?;
+    let request = MirrorRequest { generation: fenced.generation, ..Default::default() };
+    let attempt = async |region: &Region, part| {
+        side.call_leader((region, part), request.clone(), async |node, cx, request| {
+            node.end_flashback(cx, request).await
+        })
+        .await
+    };
+    let step =
+        async |range: KeyRange| Ok(range.after(&side.on_first_region("end a flashback", &range, &attempt).await?.1));
+    side.in_lanes(vec![KeyRange::default()], Lanes { count: REGIONS_AT_ONCE, until: None }, step, || {}).await.map(drop)
+}
+
 async fn become_standby(side: &Side, seen: &MirrorRecord, changed: &[KeyRange], start: Option<u64>) -> Result<()> {
     let change = |record: MirrorRecord| {
         let pending = keys::union(record.pending.iter().map(keys::from_stored).chain(changed.iter().cloned()));

@@ -89,6 +89,11 @@ impl<'a> Subscription<'a> {
     async fn start(endpoint: &'a CdcEndpoint, registration: &Registration) -> Result<Subscription<'a>, FeedError> {
         // A wrong registration fails before the queue. A right one keeps neither a snapshot nor writes while in it.
         open_when_settled(endpoint, registration).await?;
+        // A raw feed starts from 0 for the present values. A log has only what follows its start.
+        if !registration.selection.is_log && !registration.selection.is_raw {
+            let gate = &endpoint.service.host.node.resources.mirror;
+            gate.check_changes_after(registration.checkpoint).map_err(FeedError::Refused)?;
+        }
         let waiting = Tracked::new(&endpoint.metrics.waiting_scans);
         let subscriber = &registration.subscriber;
         let (checkpoint, budget) = (registration.checkpoint, subscriber.budget());
@@ -163,6 +168,8 @@ impl<'a> Subscription<'a> {
         let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
         // TiKV sends the rows of its scan and of later writes independently, so a commit may overtake its prewrite.
         let mut delayed = self.feed.tap.shard().ctx.config.poses_as_tikv.then(Vec::new);
+        // Its scan of raw keys has only the newest version of each.
+        let has_newest_only = delayed.is_some() && self.feed.selection.is_raw;
         while !scan.is_done() {
             self.wait_for_room().await?;
             self.feed.subscriber.budget().follow(limits);
@@ -172,7 +179,13 @@ impl<'a> Subscription<'a> {
             }
             let (mut capture, subscriber) = (std::mem::take(&mut self.capture), self.feed.subscriber.clone());
             let step = move || {
-                (scan.step(&mut capture, step_bytes).map(|rows| Output::new(&*subscriber, rows)), capture, scan)
+                let output = scan.step(&mut capture, step_bytes).map(|mut rows| {
+                    if has_newest_only {
+                        rows.rows.dedup_by(|older, newer| older.key == newer.key);
+                    }
+                    Output::new(&*subscriber, rows)
+                });
+                (output, capture, scan)
             };
             let output;
             let permit = limits.scans.acquire().await;
@@ -300,7 +313,7 @@ impl<'a> Subscription<'a> {
             }),
             (true, false) => 0,
         };
-        if horizon <= resolved {
+        if horizon <= resolved || self.feed.tap.shard().ctx.config.poses_as_tikv {
             return Ok(());
         }
         Err(FeedError::Refused(format!("GC has removed changes up to {horizon}, beyond the checkpoint {resolved}")))

@@ -110,4 +110,8 @@ impl Mirror for Endpoint {
     async fn rewind(&self, _: CallContext, request: MirrorRequest) -> Result<MirrorResponse, Status> {
         self.serve(request, rewind::serve).await
     }
+
+    async fn end_flashback(&self, _: CallContext, request: MirrorRequest) -> Result<MirrorResponse, Status> {
+        self.serve(request, rewind::serve_end_flashback).await
+    }
 }

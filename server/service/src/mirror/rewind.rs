@@ -10,7 +10,7 @@ use proto::basalt::MirrorResponse;
 use proto::kvrpcpb::KeyRange;
 use shard::import::unlogged;
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
-use shard::{Access, RegionError};
+use shard::{Access, InjectedBug, RegionError};
 
 use super::call::{Call, CallError, Snapshot};
 use crate::raw::write::allow_on_full_disk;
@@ -21,12 +21,11 @@ const DELETED_RANGES_MAX: usize = 16;
 pub(super) async fn serve(mut call: Call) -> Result<MirrorResponse, CallError> {
     call.context = allow_on_full_disk(Some(call.context));
     let _turn = call.take_turn(Access::Rewinding).await?;
-    let region = call.shard.region(&call.context)?;
-    if region.is_in_flashback {
-        shard::admin::finish_flashback(&call.shard, &call.context, TimeStamp(region.flashback_start_ts)).await?;
-    }
+    end_flashback(&call).await?;
     let Snapshot { plan, read, view, start, end } = call.snapshot().await?;
-    let (ts, is_raw, range) = (call.ts(), call.is_raw(), (start.clone(), end.clone()));
+    let keeps_versions = call.shard.ctx.config.is_injected(InjectedBug::RewindKeepsVersions);
+    let (ts, is_raw, range) =
+        (if keeps_versions { TimeStamp::MAX } else { call.ts() }, call.is_raw(), (start.clone(), end.clone()));
     let bytes_max = call.shard.ctx.config.entry_cut_bytes;
     let work = move || {
         let mut rewind = Rewind::new(bytes_max);
@@ -45,6 +44,23 @@ pub(super) async fn serve(mut call: Call) -> Result<MirrorResponse, CallError> {
     let in_memory = with_pessimistic_locks(&call.shard, call.region(), |locks| locks.first_keys(usize::MAX));
     remove_memory_locks(&call.shard, call.region(), &in_memory);
     Ok(MirrorResponse { next_key, keys: removed, max_ts, deleted, ..Default::default() })
+}
+
+pub(super) async fn serve_end_flashback(call: Call) -> Result<MirrorResponse, CallError> {
+    let _turn = call.take_turn(Access::Fenced).await?;
+    end_flashback(&call).await.map(|()| MirrorResponse::default())
+}
+
+async fn end_flashback(call: &Call) -> Result<(), CallError> {
+    // A new leader may have yet to apply the start of a flashback.
+    shard::read::wait_for_lease(&call.shard, call.region()).await?;
+    match call.shard.region(&call.context) {
+        Err(RegionError::FlashbackInProgress { start_ts, .. }) => {
+            base::rare::reached("mirror ends a flashback");
+            Ok(shard::admin::finish_flashback(&call.shard, &call.context, TimeStamp(start_ts)).await?)
+        }
+        open => Ok(open.map(drop)?),
+    }
 }
 
 /// Returns the user key at which the next plan must start, if there is more to remove.

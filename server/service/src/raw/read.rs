@@ -194,6 +194,10 @@ impl Request {
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.limit as usize };
         let (shard, read) = self.scan_snapshot(&context, reader).await?;
         self.check_reverse_start(&read, options, &range)?;
+        if shard.ctx.config.poses_as_tikv && reader.mode == RawMode::V2 {
+            // TiKV refuses such a scan if it ends beyond the region.
+            self.check_reverse_start(&read, ScanOptions { reverse: true, ..options }, &range)?;
+        }
         self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
         let pairs = self.scan_pairs(&read, scan, 0).await?;

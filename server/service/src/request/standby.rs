@@ -25,10 +25,19 @@ impl Request {
     /// Checks that a transaction has read the data as of `start_ts`, so that its conflicts are those after that.
     #[inline]
     pub(crate) fn check_snapshot(&self, start_ts: TimeStamp) -> Outcome<()> {
-        let gate = &self.service.host.node.resources.mirror;
-        if gate.view().is_some_and(|view| start_ts.0 < view.readable_from || gate.read_ts(start_ts) != start_ts) {
+        if !self.service.host.node.resources.mirror.has_snapshot(start_ts) {
             let message =
                 format!("the mirror has changed this cluster's data as of {start_ts}; begin a new transaction");
+            return Err(CommandError::Request(message));
+        }
+        Ok(())
+    }
+
+    /// Checks that a flashback finds the data as of `version`. It would delete the keys that the mirror has not copied.
+    pub(crate) fn check_flashback_version(&self, version: TimeStamp) -> Outcome<()> {
+        if !self.service.host.node.resources.mirror.has_snapshot(version) {
+            let message =
+                format!("the mirror has not copied the data as of {version}; flash back to a later timestamp");
             return Err(CommandError::Request(message));
         }
         Ok(())
@@ -49,9 +58,13 @@ impl Request {
     /// Like [`check_readable`](Self::check_readable), but waits a moment for the data.
     pub(crate) async fn wait_until_readable(&self, context: &Context, ts: TimeStamp) -> Outcome<()> {
         let (host, mut pause, mut waited) = (&self.service.host, POLL_INTERVAL_MIN, Duration::ZERO);
+        let mut first_refusal = None;
         loop {
             match host.node.resources.mirror.check_read(ts) {
                 Err(ReadRefusal::NotYet(_)) if waited < FRONTIER_WAIT => {}
+                // Clients do not retry this refusal, so it must rest on a record from after their timestamp.
+                Err(ReadRefusal::Incomplete(_, read_at))
+                    if waited < FRONTIER_WAIT && read_at < *first_refusal.get_or_insert_with(executor::now) => {}
                 result => return result.map_err(|refusal| to_error(context, refusal)),
             }
             if waited.is_zero() {
@@ -71,6 +84,6 @@ fn to_error(context: &Context, refusal: ReadRefusal) -> CommandError {
             let data_is_not_ready = Some(errorpb::DataIsNotReady { region_id, peer_id, safe_ts: 0 });
             CommandError::Relayed(Box::new(errorpb::Error { message, data_is_not_ready, ..Default::default() }))
         }
-        ReadRefusal::Never(message) => CommandError::Read(message),
+        ReadRefusal::Incomplete(message, _) | ReadRefusal::Never(message) => CommandError::Read(message),
     }
 }

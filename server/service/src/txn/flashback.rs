@@ -75,6 +75,7 @@ impl Request {
         let _permit = self.admit_write(WriteIntent::New)?;
         let work = Flashback::prepare(&message)?;
         let source = Source::of(&work, message.version);
+        self.check_flashback_version(source.version)?;
         self.check_stored_ts(start_ts).await?;
         // Spare the region from being closed in vain. This read fails if it is closed already.
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
@@ -180,7 +181,7 @@ impl Request {
         loop {
             let (shard, read) = self.leader_snapshot_at(context, start_ts.prev()).await?;
             work = self.run_scan(&read, work.with_slice_bytes(self.service.config.flashback_batch_bytes), 0).await?;
-            let checked = source.check(&read);
+            let checked = source.check(&read).and_then(|()| self.check_flashback_version(source.version));
             drop(read);
             if checked.is_err() && !shard.ctx.config.is_injected(InjectedBug::GcOvertakesFlashback) {
                 base::rare::reached("GC overtakes a flashback");

@@ -33,6 +33,7 @@ fn verdict(gate: &MirrorGate, ts: u64) -> &'static str {
         Ok(()) => "served",
         Err(ReadRefusal::NotYet(_)) => "not yet",
         Err(ReadRefusal::Skipped(_)) => "skipped",
+        Err(ReadRefusal::Incomplete(..)) => "incomplete",
         Err(ReadRefusal::Never(_)) => "never",
     }
 }
@@ -64,7 +65,17 @@ fn a_standby_serves_reads_from_its_first_complete_state_to_its_frontier() {
         let verdicts = [9, 10, FRONTIER, FRONTIER + 1].map(|ts| verdict(&standby, ts));
         assert_eq!(verdicts, ["never", "served", "served", "not yet"]);
         assert_eq!((standby.read_ts(TimeStamp::MAX).0, standby.frontier()), (FRONTIER, Some(TimeStamp(FRONTIER))));
-        assert_eq!(verdict(&gate(MirrorView { frontier: 0, ..view(access) }), 0), "never");
+        assert_eq!(verdict(&gate(MirrorView { frontier: 0, ..view(access) }), 0), "incomplete");
+    }
+}
+
+#[test]
+fn a_cluster_lacks_the_history_before_its_copy_in_every_role() {
+    for access in ALL {
+        let gate = gate(MirrorView { readable_from: 10, skipped: vec![(20, 30)], ..view(access) });
+        let moments = [9, 10, 20, 21, 30].map(TimeStamp);
+        assert_eq!(moments.map(|ts| gate.has_snapshot(ts)), [false, true, true, false, true]);
+        assert_eq!(moments.map(|ts| gate.check_changes_after(ts).is_ok()), [false, true, true, true, true]);
     }
 }
 

@@ -147,6 +147,8 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],
         InjectedBug::RepairWaitIgnoresProgress => &[Raw, SstCorruption, Throttling],
         InjectedBug::FlushHoldsPoolThread => &[Raw, Throttling],
+        InjectedBug::MirrorFenceAdmitsWrites | InjectedBug::RewindKeepsVersions => &[Mirror],
+        InjectedBug::MirrorOmitsGaps => &[Mirror, Imports],
         InjectedBug::PreVotesWakeFollowers => &[Raw, Hibernation],
         _ => return None,
     })

@@ -1,0 +1,85 @@
+"""Flashbacks that a change of roles interrupts, and requests for the history from before the first copy."""
+
+import json
+
+from client.answers import is_empty
+from client.backups import ask, fails, read, succeeds, within, write
+from client.calls import flashback, prepare_flashback
+from client.ctl import Ctl
+
+
+def abandon_flashback(site):
+    version, start = site.timestamps(1), site.timestamps(1)
+    assert is_empty(ask(site, b"k", prepare_flashback(version, start, b"k", b"l")))
+
+
+def test_a_rewind_ends_the_flashback_of_a_trial(mirror):
+    source, target = mirror.source, mirror.target
+    write(source, {b"k": b"1"})
+    with mirror.following():
+        mirror("promote", "--trial")
+        write(target, {b"k": b"trial", b"k/new": b"trial"})
+        abandon_flashback(target)
+        mirror("rewind", "--retry-timeout", "20s")
+        write(source, {b"k/later": b"1"})
+        mirror.catch_up()
+        assert read(target, b"k") == {b"k": b"1", b"k/later": b"1"}
+
+
+def test_a_primary_that_died_in_a_flashback_is_exported(mirror, tmp_path):
+    source, target, back, file = mirror.source, mirror.target, mirror.reversed(), tmp_path / "lost.jsonl"
+    write(source, {b"k": b"1"})
+    with mirror.following():
+        pass
+    write(source, {b"k": b"lost"})
+    abandon_flashback(source)
+    source.kill()
+    mirror.only(target)("promote")
+    source.restart()
+
+    back("rewind", "--export", file)
+    lines = [json.loads(line) for line in file.read_text().splitlines()]
+    assert [(line["type"], line["key"], line["value"]) for line in lines] == [("put", b"k".hex(), b"lost".hex())]
+    with back.running():
+        back.catch_up()
+        assert read(source, b"k") == {b"k": b"1"}
+
+
+def switch_after_a_history(mirror):
+    """Returns a timestamp from before the copy, and one from after it."""
+    write(mirror.source, {b"k/changed": b"old", b"k/deleted": b"old"})
+    before = mirror.source.timestamps(1)
+    write(mirror.source, {b"k/changed": b"new", b"k/deleted": None})
+    with mirror.following():
+        after = mirror.source.timestamps(1)
+        write(mirror.source, {b"k/later": b"1"})
+        mirror("switch")
+    return before, after
+
+
+def test_a_flashback_to_before_the_copy_is_refused(mirror):
+    site, (before, after) = mirror.target, switch_after_a_history(mirror)
+    start = site.timestamps(1)
+    assert "has not copied" in ask(site, b"k", prepare_flashback(before, start, b"k", b"l")).error
+    assert is_empty(ask(site, b"k", prepare_flashback(after, start, b"k", b"l")))
+    assert "has not copied" in ask(site, b"k", flashback(before, start, site.timestamps(1), b"k", b"l")).error
+    assert read(site, b"k") == {b"k/changed": b"new", b"k/later": b"1"}
+
+    start = site.timestamps(1)
+    assert is_empty(ask(site, b"k", prepare_flashback(after, start, b"k", b"l")))
+    assert is_empty(ask(site, b"k", flashback(after, start, site.timestamps(1), b"k", b"l")))
+    assert read(site, b"k") == {b"k/changed": b"new"}
+
+
+def test_an_incremental_backup_from_before_the_copy_is_refused(mirror, tmp_path):
+    site, (before, after) = mirror.target, switch_after_a_history(mirror)
+    words = "backup", "--mode", "txn", *within(b"k"), "--since-ts"
+    assert "has not copied the changes" in fails(site, *words, before, "--storage", tmp_path / "refused")
+    succeeds(site, *words, after, "--storage", tmp_path / "served")
+
+
+def test_a_feed_from_before_the_copy_is_refused(mirror):
+    site, (before, after) = mirror.target, switch_after_a_history(mirror)
+    ctl, words = Ctl(site.pd_address, "--txn"), ("watch", "--until", str(site.timestamps(1)), "--from")
+    assert "has not copied the changes" in ctl.error(*words, str(before))
+    assert "k/later" in ctl(*words, str(after))
