@@ -27,6 +27,11 @@ pub(super) const GC_TTL: Duration = Duration::from_secs(30);
 /// # Errors
 /// Those of [`backup::back_up`]. After [`Error::Finished`], an earlier call has completed the backup.
 pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result<u64, Error> {
+    back_up_from(PD_ENDPOINTS, location, mode, selection).await
+}
+
+/// Like [`back_up`], from the cluster of `pd`.
+pub(super) async fn back_up_from(pd: &str, location: &str, mode: Mode, selection: Selection) -> Result<u64, Error> {
     let options = BackupOptions {
         selection,
         mode: Some(mode),
@@ -36,7 +41,7 @@ pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result
         bytes_per_second: 0,
         gc_ttl: GC_TTL,
     };
-    let (cluster, archive) = connect(location).await?;
+    let (cluster, archive) = connect_to(pd, location).await?;
     Ok(backup::back_up(&cluster, &archive, &options, &Silent).await?.backup_ts)
 }
 
@@ -45,11 +50,13 @@ pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result
 /// # Errors
 /// Those of [`backup::restore`]. Any part of the backup may then be ingested, even after the call has returned.
 pub async fn restore(location: &str, allows_non_empty: bool) -> Result<(), Error> {
-    restore_with(location, None, if allows_non_empty { ExistingKeys::Merge } else { ExistingKeys::Refuse }).await
+    let existing_keys = if allows_non_empty { ExistingKeys::Merge } else { ExistingKeys::Refuse };
+    restore_to(PD_ENDPOINTS, location, None, existing_keys).await
 }
 
-/// Like [`restore`], and rolls the backup forward to `point`.
-pub(super) async fn restore_with(
+/// Like [`restore`], into the cluster of `pd`, and rolls the backup forward to `point`.
+pub(super) async fn restore_to(
+    pd: &str,
     location: &str,
     point: Option<&PointInTime>,
     existing_keys: ExistingKeys,
@@ -62,7 +69,7 @@ pub(super) async fn restore_with(
         bytes_per_second: 0,
         concurrency: executor::with_rng(|prng| prng.one_in(2)).then_some(1),
     };
-    let (cluster, archive) = connect(location).await?;
+    let (cluster, archive) = connect_to(pd, location).await?;
     backup::restore(&cluster, &archive, point, &options, &Silent).await.map(drop)
 }
 
@@ -73,7 +80,11 @@ pub(super) async fn interrupt_restore(location: &str, allows_non_empty: bool) {
 }
 
 pub(super) async fn connect(location: &str) -> Result<(Cluster, Archive), Error> {
-    let endpoints: Vec<String> = PD_ENDPOINTS.split(',').map(str::to_owned).collect();
+    connect_to(PD_ENDPOINTS, location).await
+}
+
+pub(super) async fn connect_to(pd: &str, location: &str) -> Result<(Cluster, Archive), Error> {
+    let endpoints: Vec<String> = pd.split(',').map(str::to_owned).collect();
     let cluster = Box::pin(Cluster::connect(&endpoints, None, RETRY_TIMEOUT)).await?;
     Ok((cluster, archive(location).await))
 }

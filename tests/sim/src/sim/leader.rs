@@ -93,8 +93,9 @@ impl Cluster {
         let Some(peer) = self.find_peer(&key, index) else { return false };
         let codec = self.plan.codec();
         let key = if codec == KeyCodec::V2 { hot_keys::KEYS[0].into() } else { key };
+        let client = Client::new(PD_ENDPOINTS).with_codec(codec);
+        let client = if self.plan.has(Feature::Mirror) { client.expecting_refusals() } else { client };
         let read = async move {
-            let client = Client::new(PD_ENDPOINTS).with_codec(codec);
             client.timeout.set(READ_TIMEOUT);
             client.read_once(&key, Some(peer), false).await
         };

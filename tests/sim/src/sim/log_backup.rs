@@ -16,9 +16,10 @@ use proto::cdcpb::event::row::OpType;
 use proto::kvrpcpb::ScanLockRequest;
 
 use super::backup_client::{
-    Error, GC_TTL, Selection, Silent, StorageFaults, archive, connect, reset_storage, restore_with, set_storage_faults,
+    Error, GC_TTL, Selection, Silent, StorageFaults, archive, connect, reset_storage, restore_to, set_storage_faults,
 };
 use super::cluster::RECOVERY_LIMIT;
+use super::pd_group::PD_ENDPOINTS;
 use super::workload::History;
 use super::{Cluster, Feature, Plan, change_feeds};
 
@@ -42,8 +43,9 @@ pub(super) struct Excuses {
 impl Excuses {
     /// Adds that range deletes are gaps before an upgrade.
     pub(super) fn under(self, plan: &Plan) -> Excuses {
-        let has_old_store = base::rare::counts().contains_key("store of an older release");
-        Excuses { has_gap: self.has_gap || has_old_store || plan.has(Feature::ClosedGate), ..self }
+        let causes = ["store of an older release", "first start of a cluster interrupted"];
+        let is_old = causes.iter().any(|cause| base::rare::counts().contains_key(cause));
+        Excuses { has_gap: self.has_gap || is_old || plan.has(Feature::ClosedGate), ..self }
     }
 }
 
@@ -171,7 +173,7 @@ fn changes_in(commits: &Commits, range: &KeyRange) -> Vec<Change> {
 }
 
 /// A delayed request may have left a lock that never expires.
-async fn remove_locks(client: &Client, max_version: u64) -> Result<(), ::client::Error> {
+pub(super) async fn remove_locks(client: &Client, max_version: u64) -> Result<(), ::client::Error> {
     let scan = async |region: &Region, _: &KeyRange| {
         client.send(region, b"", ScanLockRequest { max_version, ..Default::default() }).await
     };
@@ -218,7 +220,7 @@ pub(super) async fn restore(location: &str, to: u64, excuses: Excuses) -> Result
     let copy = if executor::with_rng(|prng| prng.one_in(2)) { Some(copy_to(&name).await) } else { None };
     let log = archive(if copy.is_some() { &name } else { LOCATION }).await;
     let point = PointInTime { log, to: Some(to), skips_gaps: false, sort_bytes: 2000, threads, gc_ttl: GC_TTL };
-    let result = Box::pin(restore_with(location, Some(&point), ExistingKeys::Replace)).await;
+    let result = Box::pin(restore_to(PD_ENDPOINTS, location, Some(&point), ExistingKeys::Replace)).await;
     with_files(|files| files.retain(|url, _| copy.as_ref().is_none_or(|prefix| !url.starts_with(prefix))));
     match result {
         Err(Error::Gap { obstacle, .. }) => {

@@ -9,6 +9,7 @@
 
 mod commands;
 mod compare;
+mod log;
 mod operator;
 mod site;
 
@@ -106,7 +107,7 @@ impl MirrorRun {
                 self.operator.bank.tellers((site, &site::endpoints(site)), &self.history, &mut self.prng);
             for (number, teller) in tellers.into_iter().enumerate() {
                 let shared = (self.operator.clone(), self.clients.clone(), self.history.clone());
-                sim.spawn_on(cluster.client, serve(teller, (site, number == 0), shared));
+                sim.spawn_on(cluster.client, serve(teller, (site, number), shared));
             }
         }
     }
@@ -151,6 +152,7 @@ impl MirrorRun {
         self.compare(cluster);
         self.clients.may_run.set(true);
         self.operator.has_faults.set(true);
+        self.operator.changes_roles.set(true);
         let count = self.prng.range(1, 5);
         let changed = self.spawn(cluster, async move |operator| operator.change_roles(count).await);
         for _ in 0..self.prng.below(FAULTS_MAX + 1) {
@@ -190,10 +192,10 @@ impl MirrorRun {
     }
 }
 
-/// Runs one client of the bank. One client of each site reads, and the others write.
+/// Runs one client of the bank. The first client of each site reads, and the others write.
 async fn serve(
     teller: Teller,
-    (site, is_reader): (usize, bool),
+    (site, number): (usize, usize),
     (operator, clients, history): (Rc<Operator>, Rc<Clients>, Rc<History>),
 ) {
     let is_tikv = operator.tikv == Some(site);
@@ -209,15 +211,21 @@ async fn serve(
             operator.tikv_clients.update(|count| if is_tikv { change(count) } else { count });
         };
         count(|count| count + 1);
-        match below(8) {
-            _ if is_reader => {
+        // The run's own clients expect nobody else to close their regions, or to restore.
+        let may = |feature| history.plan.has(feature) && (site != 0 || operator.changes_roles.get());
+        match below(16) {
+            _ if number == 0 => {
                 if teller.audit(false).await && site != 0 {
                     base::rare::reached("bank audited on a mirror's second site");
                 }
             }
-            0 => teller.scribble("m").await,
+            0 | 1 => teller.scribble("m").await,
             // Under API V1, TiKV's feed drops these keys.
-            1 if operator.commands.api == ApiVersion::V1 => teller.scribble("r").await,
+            2 | 3 if operator.commands.api == ApiVersion::V1 => teller.scribble("r").await,
+            4 => teller.rewrite().await,
+            5 if may(Feature::Imports) => Box::pin(teller.import()).await,
+            6 if may(Feature::Backups) && number == 2 => Box::pin(teller.restore(&site::endpoints(site))).await,
+            6 | 7 if may(Feature::Flashback) && number == 1 => Box::pin(teller.flash_back()).await,
             _ => Box::pin(teller.transfer()).await,
         }
         count(|count| count - 1);
@@ -237,6 +245,8 @@ fn operator(
         commands: Commands::new(api, prng),
         bank,
         has_started: Cell::new(false),
+        changes_roles: Cell::new(false),
+        has_logs: cluster.plan.has(Feature::LogBackup),
         is_tikv_open: Cell::new(tikv == Some(sites[0])),
         tikv_clients: Cell::new(0),
         has_faults: Cell::new(true),

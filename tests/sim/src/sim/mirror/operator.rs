@@ -8,12 +8,14 @@ use std::time::Duration;
 use backup::Progress as _;
 use bytes::Bytes;
 use mirror::{Error, Lost, Pair, Promotion, State, SwitchOptions, VerifyOptions};
-use pd_client::MirrorRole;
+use pd_client::{MirrorRecord, MirrorRole};
 use proto::kvrpcpb::ApiVersion;
 
 use super::commands::{Commands, PAUSE, below};
+use super::log::SiteLog;
 use super::{compare, site};
 use crate::client::{CallResult, Client, KeyCodec};
+use crate::sim::log_backup::remove_locks;
 use crate::sim::txn::Bank;
 
 const GC_HOLD: Duration = Duration::from_secs(3600);
@@ -27,6 +29,10 @@ pub(super) struct Operator {
     pub(super) commands: Commands,
     pub(super) bank: Rc<Bank>,
     pub(super) has_started: Cell<bool>,
+    /// Whether the run's own clients have stopped, and the roles change.
+    pub(super) changes_roles: Cell<bool>,
+    /// Whether some switches have a log backup.
+    pub(super) has_logs: bool,
     /// Whether clients may use the TiKV, which cannot refuse them, and how many do.
     pub(super) is_tikv_open: Cell<bool>,
     pub(super) tikv_clients: Cell<u64>,
@@ -74,6 +80,8 @@ impl Operator {
                 0 if self.tikv.is_none() => Box::pin(self.promote(roles)).await,
                 1 if self.tikv != Some(roles[1]) => Box::pin(self.try_standby(roles)).await,
                 2 if self.tikv.is_none() => Box::pin(self.abandon_switch(roles)).await,
+                0..=2 if self.tikv == Some(self.sites[0]) && roles == self.sites => Box::pin(self.collect_tikv()).await,
+                3 | 4 if self.has_logs && self.tikv.is_none() => Box::pin(self.switch_with_log(roles)).await,
                 _ => Box::pin(self.switch(roles)).await,
             }
         }
@@ -109,6 +117,40 @@ impl Operator {
         self.bank.handed_over(roles[0], frontier);
         self.is_tikv_open.set(self.tikv == Some(roles[1]));
         self.count_raw(roles[1]).await;
+    }
+
+    /// Switches while one of the sites has a log backup, which must get the commits of both.
+    async fn switch_with_log(&self, roles: [usize; 2]) {
+        let log = SiteLog::new(roles[below(2) as usize]);
+        if let Ok(after) = log.start().await {
+            Box::pin(self.switch(roles)).await;
+            executor::sleep(PAUSE * below(8) as u32).await;
+            let (primary, mut until) = (self.commands.connect(roles[1]).await, None);
+            while until.is_none() {
+                until = primary.timestamp().await.ok();
+            }
+            let logged = log.keys(after, until.unwrap_or(after)).await;
+            for receipt in self.bank.receipts_between(after, until.unwrap_or(after)) {
+                assert!(logged.contains(&receipt), "the log lacks {receipt:?}");
+                base::rare::reached("log backup through a mirror's switch");
+            }
+        }
+        log.stop().await;
+    }
+
+    /// Runs the GC of a client that ignores the mirror's hold, right after some commits.
+    async fn collect_tikv(&self) {
+        let tikv = self.commands.connect(self.sites[0]).await;
+        self.close_tikv().await;
+        let client = Client::new(&site::endpoints(self.sites[0]));
+        if let Ok(now) = tikv.timestamp().await
+            && Box::pin(remove_locks(&tikv, now)).await.is_ok()
+            && tikv.pd.set_global_gc_barrier(MirrorRecord::GC_BARRIER, 0, 0).await.is_ok()
+            && client.pd.advance_safe_point(now).await.is_ok()
+        {
+            base::rare::reached("TiKV's GC ignores a mirror");
+        }
+        self.is_tikv_open.set(true);
     }
 
     pub(super) async fn close_tikv(&self) {

@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use base::{Prng, StoreId};
-use engine::RawFormat;
+use engine::{Engine, RawFormat};
 use executor::sim::{Sim, SimNode};
+use mvcc::Cf;
 use pd::PdConfig;
+use proto::metapb::{PeerRole, Region};
 use server::{Node, NodeConfig, NodeReady, run_core};
 use shard::ApiMode;
 
@@ -26,6 +28,8 @@ pub(super) struct Site {
     nodes: Vec<ClusterNode>,
     leaders: Arc<Mutex<Leaders>>,
     cores_max: u64,
+    pd_keys: MachineKeys,
+    has_corruption: bool,
 }
 
 fn address(site: usize, host: usize, port: u16) -> SocketAddr {
@@ -41,6 +45,7 @@ impl Site {
     /// Starts site `number` with the settings of the run's nodes.
     pub(super) fn start(cluster: &Cluster, number: usize, is_tikv: bool, prng: &mut Prng) -> Site {
         let (sim, leaders, listen) = (&cluster.sim, Arc::default(), address(number, NODES, 2379));
+        let keys = |prng: &mut Prng| MachineKeys::new(cluster.plan.has(Feature::Encryption), prng.next_u64());
         let mut node = |index: usize| {
             let (listen, status_listen) = (address(number, index, 20160), address(number, index, 20180));
             let mut config = NodeConfig {
@@ -54,8 +59,7 @@ impl Site {
             if config.api == ApiMode::V2 {
                 engines.expire_values(RawFormat::V2);
             }
-            let (sim, keys) =
-                (sim.add_node(&format!("site-{number}-{index}"), listen.ip()), MachineKeys::new(false, 0).into());
+            let (sim, keys) = (sim.add_node(&format!("site-{number}-{index}"), listen.ip()), keys(prng).into());
             ClusterNode { sim, engines, config, keys, serving_store: Arc::default() }
         };
         let nodes = (0..NODES).map(&mut node).collect();
@@ -68,8 +72,9 @@ impl Site {
         let pd_config =
             PdConfig { listen, name: format!("site-{number}"), data_dir: "/pd".into(), schedule, ..Default::default() };
         let cores_max = if cluster.plan.has(Feature::Cores) { 3 } else { 1 };
-        let site =
-            Site { pd: sim.add_node(&format!("site-{number}-pd"), listen.ip()), pd_config, nodes, leaders, cores_max };
+        let (pd, pd_keys) = (sim.add_node(&format!("site-{number}-pd"), listen.ip()), keys(prng));
+        let has_corruption = cluster.plan.has(Feature::SstCorruption);
+        let site = Site { pd, pd_config, nodes, leaders, cores_max, pd_keys, has_corruption };
         site.restart(sim, prng);
         site
     }
@@ -81,7 +86,8 @@ impl Site {
     /// Starts whatever is not running.
     fn restart(&self, sim: &Sim, prng: &mut Prng) {
         if !sim.running(self.pd) {
-            let config = self.pd_config.clone();
+            let mut config = self.pd_config.clone();
+            config.journal.encryption = self.pd_keys.next();
             sim.start(self.pd, 1, move |_| Box::pin(pd_group::serve(config.clone())));
         }
         for node in self.nodes.iter().filter(|node| !sim.running(node.sim)) {
@@ -89,7 +95,8 @@ impl Site {
             node.engines.kill();
             serving_store.store(0, Ordering::Relaxed);
             let ready = move |ready: NodeReady| serving_store.store(ready.store_id, Ordering::Relaxed);
-            let config = NodeConfig { cores, seed: prng.next_u64(), ..node.config.clone() };
+            let mut config = NodeConfig { cores, seed: prng.next_u64(), ..node.config.clone() };
+            config.log.encryption = node.keys.next();
             let process = Node::new(config, Arc::new(node.engines.clone()), ready);
             sim.start(node.sim, cores, move |core| run_core(process.clone(), core));
         }
@@ -100,6 +107,9 @@ impl Site {
         let machines: Vec<SimNode> = self.machines().collect();
         let (machine, kind) = (machines[prng.below(machines.len() as u64) as usize], prng.below(9));
         tracing::info!(time = ?sim.now(), site = self.pd_config.name, ?machine, kind, "a fault begins");
+        if self.has_corruption && prng.one_in(2) {
+            self.corrupt_first_node(prng);
+        }
         match kind {
             0 | 1 => sim.kill(machine),
             2 => machines.iter().for_each(|machine| sim.kill(*machine)),
@@ -114,6 +124,24 @@ impl Site {
             _ => sim.step_clock(machine, prng.range(0, 6_000_000_000) as i64 - 3_000_000_000),
         }
         self.nodes.iter().filter(|node| !sim.running(node.sim)).for_each(|node| node.engines.kill());
+    }
+
+    /// Corrupts blocks of data once all regions have their three replicas. The other nodes stay intact.
+    fn corrupt_first_node(&self, prng: &mut Prng) {
+        let regions: Vec<_> = self.views().unwrap_or_default().iter().map(NodeView::regions).collect();
+        let is_everywhere = |region: &Region| {
+            region.peers.iter().filter(|peer| peer.role() == PeerRole::Voter).count() == NODES
+                && regions.iter().all(|own| own.contains(region))
+        };
+        if regions.iter().flatten().next().is_none() || !regions.iter().flatten().all(is_everywhere) {
+            return;
+        }
+        for engine in self.nodes[0].engines.current() {
+            let Engine::Sim(engine) = engine else { continue };
+            if engine.corrupt(Cf::DATA[prng.below(Cf::DATA.len() as u64) as usize], prng) {
+                base::rare::reached("corruption on a mirror's second site");
+            }
+        }
     }
 
     /// Restarts the machines, and repairs their disks. The caller heals the network.

@@ -13,7 +13,6 @@ use checkers::keys::{self, FIRST, KeyKind, LAST};
 use checkers::txn::TxnOutcome;
 
 use super::coordinator::{Abort, Change, Coordinator, TxnOptions};
-use super::delete_range::remove_part;
 use super::requests::{Duplicates, RpcFaults, TxnClient};
 use super::workload::{ACCOUNTS, BALANCE};
 use crate::sim::workload::History;
@@ -23,7 +22,7 @@ const PREFIX: &str = "m-bank-";
 const RECEIPTS: &str = "m-bank-receipt-";
 const END: &str = "m-bank.";
 const OWN_ACCOUNTS: u64 = 6;
-const TTL_MS: u64 = 1000;
+pub(super) const TTL_MS: u64 = 1000;
 const PAUSE_MS: u64 = 300;
 
 struct Transfer {
@@ -55,9 +54,9 @@ pub(in crate::sim) struct Bank {
 /// A client of one site.
 pub(in crate::sim) struct Teller {
     bank: Rc<Bank>,
-    site: usize,
-    client: Rc<TxnClient>,
-    history: Rc<History>,
+    pub(super) site: usize,
+    pub(super) client: Rc<TxnClient>,
+    pub(super) history: Rc<History>,
 }
 
 impl Bank {
@@ -87,6 +86,15 @@ impl Bank {
         let receipts = lost.map(|(receipt, _)| receipt.clone()).collect();
         self.losses.borrow_mut().push(loss);
         receipts
+    }
+
+    /// Returns the receipts of the acknowledged commits between two timestamps, apart from those that were given up.
+    pub(in crate::sim) fn receipts_between(&self, after: u64, until: u64) -> Vec<Bytes> {
+        let is_wanted = |transfer: &Transfer| {
+            matches!(transfer.outcome, TxnOutcome::Committed(ts) if after < ts && ts <= until)
+                && !self.losses.borrow().iter().any(|loss| loss.may_cover(transfer))
+        };
+        self.transfers.borrow().iter().filter(|(_, transfer)| is_wanted(transfer)).map(|(key, _)| key.clone()).collect()
     }
 
     /// Notes a planned switch away from `site`, which must commit nothing above `frontier` until it is [`reopened`].
@@ -176,19 +184,6 @@ impl Teller {
         }
         txn.change(receipt, Change::Put(keys::value(txn.start_ts, &format!("{from},{to},{amount}"), padding)));
         Ok(())
-    }
-
-    /// Commits a key under `prefix`, or sometimes deletes all of them. Only a comparison of the sites checks these.
-    pub(in crate::sim) async fn scribble(&self, prefix: &str) {
-        if self.client.one_in(4) {
-            let [start, end] = ["-", "."].map(|last| Bytes::from(format!("{prefix}-scratch{last}")));
-            return drop(remove_part(&self.client, &start, &end).await);
-        }
-        let (options, _hold) = (TxnOptions::plain(TTL_MS), self.history.gc_holds.hold());
-        let Ok(mut txn) = Coordinator::begin(&self.client, options).await else { return };
-        let key = format!("{prefix}-scratch-{}", self.client.below(8)).into();
-        txn.change(&key, Change::Put(keys::value(txn.start_ts, "", 0)));
-        Box::pin(txn.commit()).await;
     }
 
     /// Reads and checks a snapshot. With `is_final`, it must have all transfers. Returns false if the site refuses.

@@ -8,6 +8,7 @@
 //!  table                                 one owner's range under imports, flashbacks, restores and drops
 //!  queue                                 range deletes among writes, for feeds and restores to a moment
 //!  bank                                  transfers with receipts, on every cluster of a mirror
+//!  scratch                               imports, flashbacks, restores and range deletes by the bank's clients
 //!  careless                              future timestamps and long split keys
 //!  scenarios, max_ts                     scripted scenarios for injected bugs
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
@@ -31,6 +32,7 @@ pub(super) mod queue;
 mod requests;
 mod run;
 mod scenarios;
+mod scratch;
 mod table;
 mod workload;
 

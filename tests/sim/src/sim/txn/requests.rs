@@ -343,8 +343,9 @@ async fn send<C: RegionCommand>(
 ) -> Result<C::Response, Failure> {
     let response = client.send(call, cached, async |stub, context, cx| {
         let mut command = command.clone();
-        let kv::Context { resolved_locks, committed_locks, .. } = command.context().take().unwrap_or_default();
-        *command.context() = Some(kv::Context { resolved_locks, committed_locks, ..context });
+        let kv::Context { resolved_locks, committed_locks, txn_source, .. } =
+            command.context().take().unwrap_or_default();
+        *command.context() = Some(kv::Context { resolved_locks, committed_locks, txn_source, ..context });
         let mut response = command.send(&stub, cx).await?;
         Ok((C::region_error(&mut response), response))
     });
