@@ -1,11 +1,24 @@
-"""Flashbacks that a change of roles interrupts, and requests for the history from before the first copy."""
+"""Flashbacks that a change of roles interrupts, and requests for history that the mirror has not copied."""
 
 import json
 
-from client.answers import is_empty
+from client.answers import is_empty, values_of
 from client.backups import ask, fails, read, succeeds, within, write
-from client.calls import flashback, prepare_flashback
+from client.calls import flashback, prepare_flashback, scan
 from client.ctl import Ctl
+from client.protos import kv
+
+DESTROYED = {b"k/range/1": b"1"}
+
+
+def skip_a_moment(mirror):
+    """Returns a timestamp at which the standby will have a later commit, but lack an earlier destruction."""
+    with mirror.running():
+        mirror.catch_up()
+    request = kv.UnsafeDestroyRangeRequest(start_key=b"k/range/", end_key=b"k/range0")
+    assert is_empty(ask(mirror.source, b"k", request))
+    write(mirror.source, {b"k/done": b"2"})
+    return mirror.source.timestamps(1)
 
 
 def abandon_flashback(site):
@@ -43,6 +56,20 @@ def test_a_primary_that_died_in_a_flashback_is_exported(mirror, tmp_path):
     with back.running():
         back.catch_up()
         assert read(source, b"k") == {b"k": b"1"}
+
+
+def test_a_flashback_to_a_skipped_moment_gets_what_a_read_there_gets(mirror):
+    write(mirror.source, DESTROYED)
+    mirror("start")
+    skipped = skip_a_moment(mirror)
+    with mirror.running():
+        mirror.catch_up()
+        mirror("switch")
+    site, start = mirror.target, mirror.target.timestamps(1)
+    assert values_of(ask(site, b"k", scan(b"k", b"l", skipped)).pairs) == DESTROYED
+    assert is_empty(ask(site, b"k", prepare_flashback(skipped, start, b"k", b"l")))
+    assert is_empty(ask(site, b"k", flashback(skipped, start, site.timestamps(1), b"k", b"l")))
+    assert read(site, b"k") == DESTROYED
 
 
 def switch_after_a_history(mirror):

@@ -34,6 +34,8 @@ impl Request {
     }
 
     /// Checks that a flashback finds the data as of `version`. It would delete the keys that the mirror has not copied.
+    ///
+    /// TiDB retries this refusal for ever, but first reads at `version`. It must therefore fail only where a read does.
     pub(crate) fn check_flashback_version(&self, version: TimeStamp) -> Outcome<()> {
         if !self.service.host.node.resources.mirror.has_snapshot(version) {
             let message =

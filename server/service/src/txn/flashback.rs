@@ -68,11 +68,12 @@ impl Source {
 impl Request {
     pub(crate) async fn kv_prepare_flashback(
         &mut self,
-        message: kv::PrepareFlashbackToVersionRequest,
+        mut message: kv::PrepareFlashbackToVersionRequest,
     ) -> Outcome<kv::PrepareFlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let _permit = self.admit_write(WriteIntent::New)?;
+        message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::prepare(&message)?;
         let source = Source::of(&work, message.version);
         self.check_flashback_version(source.version)?;
@@ -93,11 +94,12 @@ impl Request {
 
     pub(crate) async fn kv_flashback(
         &mut self,
-        message: kv::FlashbackToVersionRequest,
+        mut message: kv::FlashbackToVersionRequest,
     ) -> Outcome<kv::FlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         let _permit = self.admit_write(WriteIntent::New)?;
+        message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::to_version(&message)?;
         let source = Source::of(&work, message.version);
         // Later async commits and 1PCs must get a commit timestamp above the flashback's.
