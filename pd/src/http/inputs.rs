@@ -130,6 +130,7 @@ pub(crate) fn of_route(request: &HttpRequest, path: &[&str]) -> Option<Input> {
         ("PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => {
             fields(&[("config", STRINGS), ("preconditions", STRINGS)])
         }
+        ("DELETE", ["pd", "api", "v2", "keyspaces", _]) => Input::query(&[("id", Param::Unsigned)]),
         ("PUT", ["pd", "api", "v2", "maintenance", _, _]) => Input::body(Shape::Plain),
         ("DELETE", ["pd", "api", "v2", "maintenance", _, _]) => Input::NONE,
 

@@ -70,6 +70,15 @@ pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest, pat
             let changed = leader_state.write(|state| state.set_keyspace_config(name, config, &preconditions)).await?;
             ok(to_json(&changed.map_err(failure)?))
         }
+        // Basalt's own route.
+        ("DELETE", [name]) => {
+            let id = u32::try_from(parse_id(query.text("id").unwrap_or_default())?).map_err(Failure::bad_request)?;
+            if !leader_state.mirror().is_some_and(|record| record.is_standby()) {
+                return Err(Failure::bad_request("only the standby of a mirror can remove a keyspace"));
+            }
+            leader_state.write(|state| state.remove_keyspace(name, id)).await?.map_err(failure)?;
+            ok(json!({}))
+        }
         _ => Err(Failure::not_found()),
     }
 }
@@ -97,7 +106,7 @@ fn keyspace_response(keyspace: Option<KeyspaceMeta>) -> Reply {
 fn failure(error: KeyspaceError) -> Failure {
     let status = match error {
         KeyspaceError::NotFound => 404,
-        KeyspaceError::Exists | KeyspaceError::Precondition(_) => 409,
+        KeyspaceError::Exists | KeyspaceError::Precondition(_) | KeyspaceError::Granted { .. } => 409,
         KeyspaceError::Name(_) | KeyspaceError::Config | KeyspaceError::Transition { .. } => 400,
         KeyspaceError::Default | KeyspaceError::Full => 500,
     };

@@ -257,7 +257,7 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         // TiDB and br look for PD's microservices, which Basalt lacks.
         (Port::Pd, "GET", ["pd", "api", "v2", "ms", "members", _]) => OPERATOR,
         (Port::Pd, "PATCH", ["pd", "api", "v2", "keyspaces", _, "config"]) => TIDB_CHANGE,
-        (Port::Pd, "POST" | "PUT", ["pd", "api", "v2", "keyspaces", ..]) => ADMIN_CHANGE,
+        (Port::Pd, "POST" | "PUT" | "DELETE", ["pd", "api", "v2", "keyspaces", ..]) => ADMIN_CHANGE,
         (Port::Pd, "GET", ["pd", "api", "v2", "maintenance", ..]) => OPERATOR,
         (Port::Pd, "PUT" | "DELETE", ["pd", "api", "v2", "maintenance", ..]) => ADMIN_CHANGE,
         (Port::Pd, "GET", ["pd", "api", "v2", "affinity-groups", ..]) => OPERATOR,

@@ -1,6 +1,6 @@
 //! Keys hold the id of their keyspace, so the standby needs the same names for the same ids.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::try_join;
 use proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
@@ -32,30 +32,53 @@ async fn list(side: &Side) -> Result<Keyspaces> {
     }
 }
 
-/// Checks that no keyspace of the target has the id or the name of another one of the source. Returns both lists.
-pub(crate) async fn check_keyspaces(source: &Side, target: &Side) -> Result<(Keyspaces, Keyspaces)> {
-    let (wanted, present) = try_join(list(source), list(target)).await?;
+/// Returns the keyspaces of `present` that have the id or the name of another one of `wanted`.
+fn conflicts(wanted: &Keyspaces, present: &Keyspaces) -> Vec<KeyspaceMeta> {
     let ids: BTreeMap<&str, u32> = wanted.values().map(|meta| (meta.name.as_str(), meta.id)).collect();
-    for KeyspaceMeta { id, name, .. } in present.values() {
-        if wanted.get(id).is_some_and(|other| other.name != *name)
+    let is_taken = |KeyspaceMeta { id, name, .. }: &&KeyspaceMeta| {
+        wanted.get(id).is_some_and(|other| other.name != *name)
             || ids.get(name.as_str()).is_some_and(|other| other != id)
-        {
-            return Err(Error::Refused(format!(
-                "{target} has the keyspace {name:?} with the id {id}, and {source} uses that name or id for another; keys \
-                 hold the id, so use a new cluster as the standby"
-            )));
-        }
-    }
-    Ok((wanted, present))
+    };
+    present.values().filter(is_taken).cloned().collect()
 }
 
-/// Creates the source's keyspaces in the target, and copies their settings and states.
-pub(crate) async fn copy_keyspaces(source: &Side, target: &Side) -> Result<()> {
-    let (wanted, present) = check_keyspaces(source, target).await?;
+fn refuse_conflicts([source, target]: [&Side; 2], conflicts: &[KeyspaceMeta]) -> Result<()> {
+    let Some(KeyspaceMeta { id, name, .. }) = conflicts.first() else { return Ok(()) };
+    Err(Error::Refused(format!(
+        "{target} has the keyspace {name:?} with the id {id}, and {source} uses that name or id for another; keys hold the \
+         id, so use a new cluster as the standby"
+    )))
+}
+
+/// Checks that no keyspace of a new standby is in the way of the source's.
+pub(crate) async fn check_keyspaces(source: &Side, target: &Side) -> Result<()> {
+    let (wanted, present) = try_join(list(source), list(target)).await?;
+    refuse_conflicts([source, target], &conflicts(&wanted, &present))
+}
+
+/// Creates the source's keyspaces in the target, and copies their settings and states. Returns their ids.
+pub(crate) async fn copy_keyspaces(source: &Side, target: &Side) -> Result<BTreeSet<u32>> {
+    // The source's list is the later one, so no other process has copied a change that it lacks.
+    let (mut present, wanted) = (list(target).await?, list(source).await?);
     let call = async |method, path: String, body: Value| {
         let path = format!("/pd/api/v2/keyspaces{path}");
         target.retry("copy a keyspace", async || target.call_pd(method, &path, &body).await).await
     };
+    // Such keyspaces remain of a trial or of a former primary. The rewind has removed their keys.
+    let mut obsolete = conflicts(&wanted, &present);
+    if target.is_tikv {
+        refuse_conflicts([source, target], &obsolete)?;
+    } else {
+        let is_retired = |own: &&KeyspaceMeta| {
+            own.state() >= KeyspaceState::Archived
+                && wanted.get(&own.id).is_some_and(|other| other.name == own.name && other.state() < own.state())
+        };
+        obsolete.extend(present.values().filter(is_retired).cloned());
+    }
+    for KeyspaceMeta { id, name, .. } in obsolete {
+        call("DELETE", format!("/{name}?id={id}"), Value::Null).await?;
+        present.remove(&id);
+    }
     for meta in wanted.values().filter(|meta| meta.id != 0) {
         let (KeyspaceMeta { id, name, .. }, found) = (meta, present.get(&meta.id));
         let mut config: BTreeMap<_, _> =
@@ -76,7 +99,7 @@ pub(crate) async fn copy_keyspaces(source: &Side, target: &Side) -> Result<()> {
             call("PUT", format!("/{name}/state"), json!({ "state": state.as_str_name() })).await?;
         }
     }
-    Ok(())
+    Ok(wanted.into_keys().collect())
 }
 
 /// Returns the states through which a keyspace must go.

@@ -129,6 +129,7 @@ impl<'a> Follower<'a> {
         for mut change in changes {
             self.last_commit.set(self.last_commit.get().max(change.commit_ts));
             let Some(deleted) = change.range.take() else {
+                self.session.note_keyspace(&change.key);
                 rows.push(row_of(change));
                 continue;
             };

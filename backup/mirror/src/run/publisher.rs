@@ -72,6 +72,7 @@ impl Publisher<'_> {
         }
         let mut complete_from = self.follower.deletes.borrow().complete_from.max(if is_skipped { ts } else { 0 });
         let mut pending = record.pending;
+        session.copy_keyspaces(is_skipped || !pending.is_empty()).await?;
         if !pending.is_empty() {
             pending = Box::pin(self.copy.step(&pending, record.is_first_copy, ts)).await?;
             // The pages lack what range deletes have removed meanwhile, and TiKV's raw ones are later than `ts`.

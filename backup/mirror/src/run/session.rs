@@ -9,6 +9,7 @@
 //! Any failure ends the session, and the next starts from the record.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
@@ -41,6 +42,9 @@ pub(super) struct Session<'a> {
     turn: Mutex<()>,
     /// The regions that the copy has finished, also since the last checkpoint.
     pub(super) copied_regions: Cell<u64>,
+    /// The ids of the keyspaces that were copied, or that a row has had.
+    keyspaces: RefCell<BTreeSet<u32>>,
+    has_new_keyspace: Cell<bool>,
 }
 
 impl<'a> Session<'a> {
@@ -60,6 +64,8 @@ impl<'a> Session<'a> {
             copied_regions: Cell::new(claimed.copied_regions.0),
             record: RefCell::new(claimed),
             turn: Mutex::default(),
+            keyspaces: RefCell::default(),
+            has_new_keyspace: Cell::new(false),
         }
     }
 
@@ -82,6 +88,25 @@ impl<'a> Session<'a> {
     /// Returns the keys that no feed can follow, and that are therefore reconciled at each checkpoint.
     pub(super) fn polled(&self) -> Option<KeyRange> {
         (self.source.is_tikv && self.source.api == ApiVersion::V1).then(keys::r_keys)
+    }
+
+    /// Notes the keyspace of a key that is about to be written.
+    pub(super) fn note_keyspace(&self, key: &[u8]) {
+        if let (ApiVersion::V2, [b'r' | b'x', first, second, third, ..]) = (self.source.api, key)
+            && self.keyspaces.borrow_mut().insert(u32::from_be_bytes([0, *first, *second, *third]))
+        {
+            self.has_new_keyspace.set(true);
+        }
+    }
+
+    /// Copies the keyspaces if the standby may have keys of a new one, whose id a promoted standby would give to another.
+    /// `has_unseen_keys` tells of keys that have not come through a feed.
+    pub(super) async fn copy_keyspaces(&self, has_unseen_keys: bool) -> Result<()> {
+        if self.has_new_keyspace.take() || has_unseen_keys {
+            let ids = Box::pin(pd_state::copy_keyspaces(self.source, self.writer.side)).await?;
+            self.keyspaces.borrow_mut().extend(ids);
+        }
+        Ok(())
     }
 
     /// Takes a newer record of the primary.
@@ -124,7 +149,7 @@ impl<'a> Session<'a> {
             source.announce(&primary).await?;
             self.observe(source.update(&primary, |record| MirrorRecord { awaits_stores: false, ..record }).await?)?;
         }
-        pd_state::copy_keyspaces(source, target).await?;
+        self.copy_keyspaces(true).await?;
         self.check_gc().await
     }
 

@@ -37,6 +37,8 @@ pub enum KeyspaceError {
     Config,
     #[error("[PD:keyspace:ErrKeyspaceConfigPreconditionFailed]keyspace config precondition failed, {0}")]
     Precondition(String),
+    #[error("the role {role:?} has a grant in the keyspace {name:?}; revoke it, so that the keyspace can be replaced")]
+    Granted { role: String, name: String },
 }
 
 impl State {
@@ -194,6 +196,32 @@ impl State {
         }
         self.commit(vec![Op::put(self.keys.keyspace(meta.id), meta.encode_to_vec())]);
         Ok(meta)
+    }
+
+    /// Removes a keyspace if it exists with this name and id, and all that another with its id would inherit. Only a mirror
+    /// may do so, because the keys stay.
+    pub fn remove_keyspace(&mut self, name: &str, id: u32) -> Result<(), KeyspaceError> {
+        if id == 0 {
+            return Err(KeyspaceError::Default);
+        } else if self.keyspace(id).is_none_or(|meta| meta.name != name) {
+            return Ok(());
+        }
+        let is_granted = |grant: &auth::Grant| grant.keyspace.as_ref().is_some_and(|keyspace| keyspace.id == id);
+        let mut roles = self.policy().into_iter().flat_map(|policy| policy.roles);
+        if let Some((role, _)) = roles.find(|(_, grants)| grants.iter().any(is_granted)) {
+            return Err(KeyspaceError::Granted { role, name: name.into() });
+        }
+        let prefixes = [
+            self.keys.gc_barriers(Some(id)),
+            self.keys.consumption(Some(id), ""),
+            auth::resource_groups::settings_prefix(id).into(),
+            format!("/keyspaces/tidb/{id}/").into(),
+        ];
+        let below =
+            prefixes.iter().flat_map(|prefix| self.space.prefix(prefix)).map(|(key, _)| Op::delete(key.clone()));
+        let own = [self.keys.keyspace(id), self.keys.keyspace_id(name), self.keys.gc_safe_point(Some(id))];
+        self.commit(below.chain(own.map(Op::delete)).collect());
+        Ok(())
     }
 
     fn save_new(&mut self, id: u32, name: &str, config: BTreeMap<String, String>, now: UnixTime) -> KeyspaceMeta {

@@ -1,6 +1,7 @@
 //! The model and script tests of `pd-core`, in one binary so that they are linked once.
 
 mod gc_model;
+mod keyspace_removal;
 mod load_model;
 mod raft_model;
 mod range_records;

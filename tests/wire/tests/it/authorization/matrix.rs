@@ -366,7 +366,7 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
         ),
         ("admin", "DELETE", "v1/store/999 v1/stores/remove-tombstone v1/members/name/nobody v1/gc/safepoint/x"),
         ("admin", "PUT", "v2/keyspaces/own/state v2/maintenance/tikv/1"),
-        ("admin", "DELETE", "v2/maintenance/tikv/1"),
+        ("admin", "DELETE", "v2/keyspaces/own v2/maintenance/tikv/1"),
         ("admin", "GET", "/basalt/authorization"),
         ("admin", "GET", "/debug/pprof/profile?seconds=0 v1/debug/pprof/profile?seconds=0"),
     ];
