@@ -136,6 +136,8 @@ pub enum Cause {
     EarlyDelete(Moment),
     #[display("were deleted as a range at {_0}, possibly before the backup had read them")]
     DeleteDuringBackup(Moment),
+    #[display("are of no single moment until {_0}, to which the cluster's mirror has jumped")]
+    Skipped(Moment),
 }
 
 fn lines(damages: &[Damage]) -> String {

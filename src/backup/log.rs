@@ -196,10 +196,13 @@ impl Report {
         self.add_moment("checkpoint", index.checkpoint);
         index.gaps.retain(|gap| gap.finished > index.since);
         index.gaps.sort_by_key(|gap| gap.checkpoint);
+        // Every store records these.
+        index.gaps.dedup();
         let gaps = index.gaps.iter().filter_map(|gap| {
             let (range, extent) = (gap_range(gap)?.to_string(), if gap.is_summary() { "in parts of" } else { "in" });
-            self.line("gap", &format!("{} to {} {extent} {range}", Moment(gap.checkpoint), Moment(gap.finished)));
-            Some(json!({ "after_ts": gap.checkpoint, "until_ts": gap.finished, "range": range, "summary": gap.is_summary() }))
+            let kind = if gap.is_skipped { "skipped" } else { "gap" };
+            self.line(kind, &format!("{} to {} {extent} {range}", Moment(gap.checkpoint), Moment(gap.finished)));
+            Some(json!({ "after_ts": gap.checkpoint, "until_ts": gap.finished, "range": range, "summary": gap.is_summary(), "skipped": gap.is_skipped }))
         });
         self.json["gaps"] = gaps.collect();
     }

@@ -32,6 +32,9 @@ pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &
     if record.is_primary() {
         return Ok(report::promoted_before(&standby, &rewound));
     }
+    if rewound.removed > 0 && standby.pd.log_task().await.is_ok_and(|task| task.is_some()) {
+        display.note("warning: the log backup may have commits that were removed, and so a gap; make a full backup");
+    }
     Ok(report::promoted(&standby, &record.peer.endpoints, args.trial, &rewound))
 }
 

@@ -40,6 +40,9 @@ pub struct Gap {
     /// If not 0, the log has the change at this timestamp, which had already passed. Only a backup from then on can lack it.
     #[prost(uint64, tag = "8")]
     pub logged_at: u64,
+    /// The log lacks nothing, but a mirror has jumped from `checkpoint` to `finished`. The moments between those never existed.
+    #[prost(bool, tag = "9")]
+    pub is_skipped: bool,
 }
 
 impl Index {
@@ -90,6 +93,7 @@ impl Gap {
             started: all.started.min(other.started),
             finished: all.finished.max(other.finished),
             logged_at: all.logged_at.min(other.logged_at),
+            is_skipped: all.is_skipped && other.is_skipped,
             ..Gap::default()
         });
         all.map(|all| Gap { is_open: false, details: String::new(), ..all })
@@ -109,7 +113,20 @@ impl Gap {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
+
+    #[test]
+    fn a_skipped_interval_is_stored_as_a_gap_with_one_more_field() {
+        let stored = b"\x18\x05\x20\x05\x28\x09\x48\x01";
+        let gap = Gap { checkpoint: 5, started: 5, finished: 9, ..Gap::default() };
+        let skipped = Gap { is_skipped: true, ..gap.clone() };
+        assert_eq!(skipped.encode_to_vec(), stored);
+        assert_eq!(Gap::decode(&stored[..6]), Ok(gap.clone()));
+        assert_eq!(Gap::covering([skipped.clone(), skipped.clone()]), Some(skipped.clone()));
+        assert_eq!(Gap::covering([skipped, gap.clone()]), Some(gap));
+    }
 
     #[test]
     fn gaps_and_their_summary_cover_every_operation_that_may_have_had_an_effect() {

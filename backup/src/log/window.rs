@@ -87,6 +87,10 @@ impl<'a> Window<'a> {
     /// Returns the gaps in `ranges` of user keys that affect a moment up to `to`.
     pub(crate) async fn gaps(&self, ranges: &[KeyRange], to: u64) -> Result<Vec<Obstacle>> {
         let obstacles = |gap: &Gap| {
+            if gap.is_skipped {
+                let keys = gap_range(gap).filter(|_| gap.finished > self.first && gap.checkpoint < to);
+                return within(keys, ranges, (gap.checkpoint, gap.finished), Cause::Skipped(Moment(gap.finished)));
+            }
             // An operation during the backup may have changed what that has read.
             let after = if gap.started < self.finished { 0 } else { gap.checkpoint };
             let cause = Cause::Gap { started: Moment(gap.started), finished: Moment(gap.finished) };
@@ -176,10 +180,16 @@ impl<'a> Window<'a> {
                 format!("use a full backup from before {} or after {end}", Moment(gap.logged_at))
             }
             Cause::Gap { .. } => format!("use a full backup from after {end}"),
-            Cause::EarlyDelete(_) => format!("restore to {end} or later"),
             Cause::DeleteDuringBackup(_) => format!("use an earlier backup, restore to {end} or later"),
+            Cause::EarlyDelete(_) | Cause::Skipped(_) => format!("restore to {end} or later"),
         };
-        let remedy = format!("{}{later}, or give --skip-gaps to restore all other keys", earlier.unwrap_or_default());
+        // A mirror skips a moment for all keys.
+        let rest = if matches!(first.cause, Cause::Skipped(_)) {
+            ""
+        } else {
+            ", or give --skip-gaps to restore all other keys"
+        };
+        let remedy = format!("{}{later}{rest}", earlier.unwrap_or_default());
         Err(Error::Gap { obstacle: Box::new(first.clone()), remedy })
     }
 }

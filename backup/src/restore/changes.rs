@@ -124,7 +124,7 @@ impl<'a> Continuation<'a> {
         let admit = |found: Vec<Obstacle>| {
             if self.point.skips_gaps { Ok(found) } else { window.refuse(&found).map(|()| found) }
         };
-        let gaps = admit(window.gaps(&ranges, self.to).await?)?;
+        let gaps = admit(window.gaps(&ranges, self.to).await?.into_iter().filter(|gap| self.to < gap.until).collect())?;
         let (first_key, PointInTime { sort_bytes, threads, .. }) =
             (record.next_key.clone().unwrap_or_default(), self.point);
         let rest = placement.sources_from(&first_key);

@@ -16,6 +16,8 @@ pub struct Rewind {
     pub removed: u64,
     /// The highest timestamp of those versions.
     pub max_ts: u64,
+    /// Whether one of them is a put or a delete, and not only the record of a rollback or a lock.
+    pub removes_data: bool,
     bytes: usize,
     bytes_max: usize,
 }
@@ -60,6 +62,7 @@ impl Rewind {
             let (encoded, commit_ts) = key::split(&stored_key)?;
             if cf == Cf::Write {
                 let record = WriteRecord::decode(&stored)?;
+                self.removes_data |= record.kind.is_data();
                 if record.has_long_value() {
                     self.delete(Cf::Default, key::versioned(encoded, record.start_ts));
                 }
@@ -68,6 +71,7 @@ impl Rewind {
                     unfenced = stored_key.slice_ref(encoded);
                 }
             }
+            self.removes_data |= cf != Cf::Write;
             self.delete(cf, stored_key);
             (self.removed, self.max_ts) = (self.removed + 1, self.max_ts.max(commit_ts.0));
         }

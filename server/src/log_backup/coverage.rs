@@ -39,7 +39,7 @@ async fn find_uncovered(run: &Run<'_>, records: &Index) -> Outcome<Option<Gap>> 
         let mut parts = logged
             .iter()
             .filter_map(|(start, end)| KeyRange::new(start, end).intersect(&KeyRange::new(&gap.start, &gap.end)));
-        let lacks_it = |ts: u64| (gap.logged_at..gap.finished).contains(&ts);
+        let lacks_it = |ts: u64| !gap.is_skipped && (gap.logged_at..gap.finished).contains(&ts);
         parts.any(|part| {
             lacks_it(backups.min(&part.start, &part.end))
                 || backups

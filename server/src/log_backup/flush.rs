@@ -34,6 +34,8 @@ struct Flusher<'a> {
     next: FlushId,
     /// The highest timestamp in the files so far.
     highest: u64,
+    /// The end of the last interval that is recorded as skipped by a mirror.
+    skipped_until: u64,
 }
 
 /// Records and flushes until it is dropped.
@@ -47,7 +49,8 @@ pub(super) async fn run(run: &Run<'_>) {
         run.task.is_native(),
     );
     let recorder = &*scopeguard::guard(recorder, |recorder| recorder.stop());
-    let flusher = Flusher { run, recorder, keys: Arc::new(keys), next: FlushId { writer, number: 0 }, highest: 0 };
+    let next = FlushId { writer, number: 0 };
+    let flusher = Flusher { run, recorder, keys: Arc::new(keys), next, highest: 0, skipped_until: 0 };
     let observe = async {
         loop {
             recorder.set_global_checkpoint(run.current().checkpoint);
@@ -113,6 +116,7 @@ impl Flusher<'_> {
         {
             progress = self.progress().await;
         }
+        self.skipped_until = Box::pin(gaps::add_skipped(run, self.skipped_until)).await;
         // TiDB's advancer would take the checkpoints for those of the next task.
         let task = run.retry(Activity::Flush, async || Ok(refresh(run.coordinator).await?)).await;
         if let Some(task) = task.filter(|task| task.revision == run.task.revision && !task.is_paused) {

@@ -88,6 +88,25 @@ pub(super) async fn add_past(run: &Run<'_>, gap: Gap) -> Outcome<()> {
     update(run.coordinator, &run.task, |record| record.add_gap(gap)).await
 }
 
+/// Records the intervals after `known` that the cluster's mirror has jumped over, and returns the end of the last.
+///
+/// A standby resolves no timestamp beyond its frontier, so the node knows an interval before its checkpoint passes that.
+pub(super) async fn add_skipped(run: &Run<'_>, mut known: u64) -> u64 {
+    let checkpoint = run.current().checkpoint;
+    let intervals: Vec<(u64, u64)> = match run.host.node.resources.mirror.view().filter(|_| run.task.is_native()) {
+        Some(view) => std::iter::once((checkpoint, view.readable_from)).chain(view.skipped.iter().copied()).collect(),
+        None => Vec::new(),
+    };
+    for (started, finished) in intervals {
+        if finished > known.max(checkpoint) {
+            let gap = Gap { checkpoint: started, started, finished, is_skipped: true, ..Gap::default() };
+            run.retry(Activity::Flush, async || add_past(run, gap.clone()).await).await;
+            known = finished;
+        }
+    }
+    known
+}
+
 /// Keeps this store's record small.
 pub(super) async fn archive(run: &Run<'_>) {
     let count = &run.coordinator.log_task.gap_count;

@@ -32,11 +32,11 @@ pub(super) async fn serve(mut call: Call) -> Result<MirrorResponse, CallError> {
         let rest = plan_range(&mut rewind, &view, (&start, &end), (is_raw, ts))?;
         Ok::<_, ReadError>((rewind, rest, deleted_after(view.snapshot(), (&start, &end), ts)?))
     };
-    let (Rewind { changes, removed, max_ts, .. }, next_key, deleted) =
+    let (Rewind { changes, removed, max_ts, removes_data, .. }, next_key, deleted) =
         plan.run(work).await.map_err(RegionError::from)??;
     let write = Box::pin(call.write(Access::Rewinding, read.term, changes));
     // A log backup may have the removed versions.
-    if max_ts > 0 {
+    if removes_data {
         unlogged(&call.host, range, write, |_| true).await?
     } else {
         write.await?

@@ -227,7 +227,7 @@ pub(super) async fn restore(location: &str, to: u64, excuses: Excuses) -> Result
             let is_excused = match obstacle.cause {
                 Cause::Gap { .. } => excuses.has_gap || change_feeds::has_lost_records(),
                 Cause::EarlyDelete(_) => excuses.may_lose_history,
-                Cause::DeleteDuringBackup(_) => false,
+                Cause::DeleteDuringBackup(_) | Cause::Skipped(_) => false,
             };
             assert!(is_excused, "the restore of {location} to {to} is refused without a reason: {obstacle:?}");
             base::rare::reached("restore refused across a gap");
