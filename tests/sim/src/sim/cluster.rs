@@ -58,6 +58,8 @@ pub struct Cluster {
     pub(super) plan: Plan,
     pub(super) prng: Prng,
     pub(super) sim: Sim,
+    /// What a connection carries in one round trip.
+    pub(super) window_bytes: usize,
     pub(super) pd: Vec<PdMachine>,
     pub(super) client: SimNode,
     pub(super) nodes: Vec<ClusterNode>,
@@ -98,7 +100,7 @@ impl Cluster {
         let is_fault_free = plan.focus == Focus::FaultFree;
         let sim_seed = prng.next_u64();
         let sim = if is_fault_free { healthy } else { SimConfig::arbitrary(&mut prng) };
-        let sim = Sim::new(sim_seed, sim);
+        let (window_bytes, sim) = (sim.window_bytes, Sim::new(sim_seed, sim));
         let keys =
             |machine: usize| MachineKeys::new(plan.has(Feature::Encryption), base::hash::fold(seed, machine as u64));
         let pd = PdMachine::all(&sim, plan.pd_members, |index| keys(plan.nodes + index));
@@ -135,6 +137,7 @@ impl Cluster {
             plan,
             prng,
             sim,
+            window_bytes,
             pd,
             client,
             nodes,

@@ -34,6 +34,8 @@ const LIMIT: Duration = Duration::from_secs(400);
 const FAULTS_MAX: u64 = 5;
 /// How often the sites may differ while a dropped table's rows come back.
 const COMPARISONS_MAX: u32 = 5;
+/// With a smaller window, a long link would take longer than a call's timeout for a list of regions with long bounds.
+const FAR_WINDOW_BYTES_MIN: usize = 16 << 10;
 
 /// The bank's clients.
 struct Clients {
@@ -74,7 +76,8 @@ impl MirrorRun {
     }
 
     fn make_links_reliable(&self, cluster: &Cluster) {
-        let (sim, far) = (&cluster.sim, Duration::from_millis(cluster.seed % 2 * 30));
+        let is_far = cluster.seed % 2 == 1 && cluster.window_bytes >= FAR_WINDOW_BYTES_MIN;
+        let (sim, far) = (&cluster.sim, Duration::from_millis(u64::from(is_far) * 30));
         let link =
             |latency| Link { latency: latency + Duration::from_micros(100), jitter: latency / 20, reset_rate: 0.0 };
         let own = cluster.pd.iter().map(|pd| pd.sim).chain(cluster.nodes.iter().map(|node| node.sim));
