@@ -92,6 +92,11 @@ impl RawModel {
         self.expiring.borrow_mut().insert(value.clone());
     }
 
+    /// Returns whether `value` may disappear.
+    pub(super) fn may_expire(&self, value: &Bytes) -> bool {
+        self.expiring.borrow().contains(value)
+    }
+
     /// Requires all values that may disappear to be gone.
     pub(super) fn expire(&self) {
         self.has_expired.set(true);

@@ -370,7 +370,8 @@ impl Worker {
         }
         if outcome.result == CallResult::Done(()) {
             count(&self.history.acknowledged);
-            if let Some(value) = &value {
+            // Clocks differ by more than the short TTL, so a replica's compaction may have removed such a value already.
+            if let Some(value) = value.as_ref().filter(|value| !self.history.keys.may_expire(value)) {
                 self.history.disks.on_acknowledged(&self.history.plan.codec().region_key(&key), value);
             }
         }
