@@ -178,7 +178,7 @@ headline: build
 	$(TARGET)/release/basalt perf headline --json $(TARGET)/headline.json \
 		$(if $(BASELINE),--baseline $(BASELINE) --svg $(TARGET)/headline.svg) $(BENCH_FLAGS)
 
-## All other benchmarks: WHAT=help lists the cases. Their options go in BENCH_FLAGS.
+## All other benchmarks: WHAT=help lists the cases. Their options go in BENCH_FLAGS, and another server binary in BASALT_BIN.
 measure:
 	@scripts/measure.sh $(or $(WHAT),help) $(BENCH_FLAGS)
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # The benchmarks of `make measure`. Usage: scripts/measure.sh CASE [OPTION...]. The case `help` lists them.
+# BASALT_BIN overrides the server binary. `scan` and `pd-scale` run none.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -44,13 +45,19 @@ encryption     | with_ycsb encryption  | go-ycsb with and without encryption, in
 authorization  | with_ycsb authorization | go-ycsb with and without authorization, in NUMBER rounds. Needs Go.
 '
 
+choose_binary() {
+  [ -n "${BASALT_BIN:-}" ] || build_basalt
+  BASALT_BIN=$(realpath --canonicalize-existing "${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}")
+  export BASALT_BIN
+}
+
 example() {
   cargo build --release --package feature-set --package "$1" --example "$2"
   "$BASALT_TARGET_DIR/release/examples/$2" "${@:3}" ${NUMBER:+"$NUMBER"}
 }
 
 cluster() {
-  build_basalt
+  choose_binary
   NUMBER=${NUMBER:-${BASELINE:-}} example basalt-wire measure "$@"
 }
 
@@ -59,14 +66,13 @@ sysbench() {
 }
 
 backup() {
-  build_basalt
-  "$BASALT_TARGET_DIR/release/basalt" perf backup --json "$BASALT_TARGET_DIR/backup-bench.json" ${SIZES:+--sizes "$SIZES"} "$@"
+  choose_binary
+  "$BASALT_BIN" perf backup --json "$BASALT_TARGET_DIR/backup-bench.json" ${SIZES:+--sizes "$SIZES"} "$@"
 }
 
 module() {
-  build_basalt
-  BASALT_BIN=$BASALT_TARGET_DIR/release/basalt PYTHONPATH=tests/python \
-    "$(python_environment tests/python/requirements.txt)/bin/python" -B -m "$@"
+  choose_binary
+  PYTHONPATH=tests/python "$(python_environment tests/python/requirements.txt)/bin/python" -B -m "$@"
 }
 
 costs() {

@@ -103,11 +103,14 @@ pub struct DevOptions {
     pub flags: Vec<String>,
 }
 
-/// Returns the path of the `basalt` binary: under `BASALT_TARGET_DIR` if set, otherwise next to the test program.
+/// Returns the path of the `basalt` binary: `BASALT_BIN`, or else under `BASALT_TARGET_DIR` or next to the test program.
 ///
 /// # Panics
 /// If the binary is missing.
 pub fn binary() -> PathBuf {
+    if let Some(chosen) = std::env::var_os("BASALT_BIN").filter(|path| !path.is_empty()) {
+        return std::fs::canonicalize(chosen).expect("BASALT_BIN names a file");
+    }
     let own = std::env::current_exe().expect("the path of this program");
     let is_below = |dir: &Path| dir.ends_with("deps") || dir.ends_with("examples");
     let dir = own.parent().and_then(|dir| if is_below(dir) { dir.parent() } else { Some(dir) });
