@@ -41,10 +41,10 @@ pub fn run_core(node: Arc<Node>, core: CoreId) -> LocalBoxFuture<'static, ()> {
 
 async fn serve_core(node: &Arc<Node>, core: CoreId, start: CoreStart, coordinator: Option<Rc<Coordinator>>) {
     if let Err(error) = run_shards(node, core, start, coordinator).await {
-        let reason = error.to_string();
+        // The first failure is the one that the process reports, and core 0 fails too when it hears of this one.
+        node.fail(error.to_string());
         // Core 0 may have exited already.
         let _ = node.to_coordinator.send(FromCore::Failed).await;
-        node.fail(reason);
     }
     // This is a duplicate unless the core returned before draining. Core 0 may have exited already.
     let _ = node.to_coordinator.send(FromCore::Drained(core)).await;
