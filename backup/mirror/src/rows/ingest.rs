@@ -11,6 +11,9 @@ use crate::Result;
 
 /// Rows of less than this share of a file are written instead. Each file costs every replica a few syncs.
 const SMALL_FILE_DIVISOR: u64 = 64;
+/// After a file has timed out, the copy writes rows for this many timeouts. The file still pauses its region, so the
+/// session may fail, and the next one would send the same file again.
+const TIMEOUTS_WITHOUT_FILES: u32 = 20;
 
 impl Writer<'_> {
     /// Adds consecutive pages that were read at `ts`.
@@ -18,12 +21,17 @@ impl Writer<'_> {
         let bytes: u64 = pages.iter().map(|page| page.bytes).sum();
         let mut rows = pages.iter().flat_map(|page| &page.encoded).cloned();
         let (Some(first), last) = (rows.next(), rows.next_back()) else { return Ok(()) };
-        if !self.side.is_tikv && bytes >= self.options.file_bytes as u64 / SMALL_FILE_DIVISOR {
+        let (started, timeout) = (executor::now(), self.side.timeouts.call);
+        let is_slow = self.side.slow_ingest_at.get().is_some_and(|at| started < at + timeout * TIMEOUTS_WITHOUT_FILES);
+        if !self.side.is_tikv && !is_slow && bytes >= self.options.file_bytes as u64 / SMALL_FILE_DIVISOR {
             let ends = self.side.decode(&[first.clone(), last.unwrap_or(first)])?;
             match Box::pin(self.ingest(pages, KeyRange::new(&ends[0].key, &ends[1].key), ts)).await {
                 Ok(()) => return Ok(()),
                 // Writes follow a region that changes, and need only a quorum.
                 Err(failure) => tracing::debug!(?failure, "failed to ingest a file; writing its rows"),
+            }
+            if executor::now().since(started) >= timeout {
+                self.side.slow_ingest_at.set(Some(executor::now()));
             }
         }
         for page in pages {

@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use backup::Cluster;
+use base::Instant;
 use client::{Attempt, Client, Timeouts};
 use net::ChannelConfig;
 use pd_client::{MirrorPeer, PdClient, tikv_stores};
@@ -36,6 +37,8 @@ pub struct Side {
     regions: RegionCache,
     /// The number of keys that last filled a page, for TiKV's scans.
     pub(crate) scan_keys: Cell<u32>,
+    /// When a file last took longer than a call may. It outlasts a session.
+    pub(crate) slow_ingest_at: Cell<Option<Instant>>,
 }
 
 impl Side {
@@ -75,6 +78,7 @@ impl Side {
             endpoints: endpoints.join(","),
             regions: RegionCache::default(),
             scan_keys: Cell::new(FIRST_SCAN_KEYS),
+            slow_ingest_at: Cell::new(None),
         })
     }
 
