@@ -581,7 +581,14 @@ async fn lock_maintenance(client: &TransactionClient) -> Result<()> {
     let now = client.current_timestamp().await?;
     // The lock's TTL has some seconds left.
     let backoff = Backoff::no_jitter_backoff(200, 1000, 40);
-    let alive = client.resolve_locks(left().await?, now, backoff).await?;
+    let alive = match client.resolve_locks(left().await?, now, backoff).await {
+        // A pessimistic lock leaves no record. If it goes while its node is killed, the client's retry finds no
+        // transaction, and `tikv-client` 0.4.0 does not recognise that error.
+        Err(Error::MultipleKeyErrors(all)) if matches!(&all[..], [Error::KeyError(error)] if error.txn_not_found.is_some()) => {
+            Vec::new()
+        }
+        alive => alive?,
+    };
     assert_eq!((alive.len(), left().await?.len()), (0, 0));
     Ok(())
 }
