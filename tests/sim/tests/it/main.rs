@@ -6,6 +6,7 @@ mod force_lock;
 mod health;
 mod import_quorum;
 mod many_cores;
+mod mirror;
 mod mixed;
 mod odd_replicas;
 mod pd_cancellation;

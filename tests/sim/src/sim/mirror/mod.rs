@@ -12,6 +12,7 @@ mod compare;
 mod log;
 mod operator;
 mod site;
+mod slow_standby;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -28,6 +29,7 @@ use super::{Cluster, Fault, Feature, invariants};
 use commands::{Commands, PAUSE, below};
 use operator::Operator;
 use site::Site;
+pub use slow_standby::copy_to_a_slow_standby;
 
 const LIMIT: Duration = Duration::from_secs(400);
 /// The most faults during the changes of roles.
