@@ -2,7 +2,9 @@
 
 import json
 import re
+import urllib.request
 
+import pytest
 from client.backups import read, write
 from client.patience import wait_for
 from test_health import page, verdicts
@@ -69,3 +71,20 @@ def test_the_gc_hold_expires_and_the_mirror_recovers_by_a_comparison(mirror):
         assert "so all data is compared again" in mirror.log.read_text()
         assert read(target, b"k") == {b"k/changed": b"2", b"k/new": b"2", b"k/same": b"1"}
         wait_for("a new hold", source.holds_gc)
+
+
+@pytest.mark.parametrize("is_trial", [False, True])
+def test_a_nearly_full_disk_ends_the_gc_hold(mirror, is_trial):
+    source = mirror.source
+    write(source, {b"k": b"1"})
+    # An eighth of the hold is harmless.
+    with mirror.following("--gc-ttl", "40s"):
+        wait_for("the hold", source.holds_gc)
+        if is_trial:
+            mirror("promote", "--trial")
+            wait_for("the primary to know", lambda: source.record()["is_peer_in_trial"])
+    change = urllib.request.Request(f"{source.stores[0].status}/config", b'{"raftstore.capacity": "1MiB"}')
+    urllib.request.urlopen(change, timeout=30).close()
+    log = source.root.with_suffix(".node.log")
+    wait_for("the node's warning", lambda: "the mirror no longer holds GC back" in log.read_text())
+    assert not source.holds_gc()

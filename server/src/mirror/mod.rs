@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::{CoreId, Instant};
+use base::{CoreId, Instant, TimeStamp};
 use pd_client::{MirrorRecord, MirrorRole};
 use shard::{Access, CoreHost, InjectedBug, MirrorView};
 
@@ -130,7 +130,10 @@ async fn enforce_limits(coordinator: &Coordinator, record: &MirrorRecord) -> Res
         tracing::warn!("the mirror's switch has not finished in time, so the cluster accepts writes again");
     }
     let harmless = HARMLESS_LAG.min(Duration::from_secs(record.gc_hold_s / 8));
-    let is_behind = record.lag(executor::unix_time().millis()).is_some_and(|lag| lag > harmless);
+    // A primary reports no lag during a trial, but keeps the versions since its position all the same.
+    let held =
+        Duration::from_millis(executor::unix_time().millis().saturating_sub(TimeStamp(record.position()).millis()));
+    let is_behind = record.role != MirrorRole::Independent && record.position() > 0 && held > harmless;
     let is_short = |disk: crate::coordinator::metrics::DiskReport| {
         (disk.space.available as f64) < disk.space.capacity as f64 * FREE_SHARE_MIN
     };
