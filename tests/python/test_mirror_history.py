@@ -3,9 +3,10 @@
 import json
 
 from client.answers import is_empty, values_of
-from client.backups import ask, fails, read, succeeds, within, write
+from client.backups import ask, fails, raw_write, read, succeeds, within, write
 from client.calls import flashback, prepare_flashback, scan
 from client.ctl import Ctl
+from client.mirrors import two_sites
 from client.protos import kv
 
 DESTROYED = {b"k/range/1": b"1"}
@@ -110,3 +111,18 @@ def test_a_feed_from_before_the_copy_is_refused(mirror):
     ctl, words = Ctl(site.pd_address, "--txn"), ("watch", "--until", str(site.timestamps(1)), "--from")
     assert "has not copied the changes" in ctl.error(*words, str(before))
     assert "k/later" in ctl(*words, str(after))
+
+
+def test_a_raw_feed_from_before_the_copy_is_refused(tmp_path):
+    with two_sites(tmp_path, kv.V2) as mirror:
+        raw_write(mirror.source, {b"r\0\0\0early": b"1"})
+        before = mirror.source.timestamps(1)
+        with mirror.following():
+            after = mirror.source.timestamps(1)
+            mirror("switch")
+        site = mirror.target
+        raw_write(site, {b"r\0\0\0later": b"1"})
+        ctl = Ctl(site.pd_address, "--keyspace=DEFAULT")
+        words = "watch", "--until", str(site.timestamps(1)), "--from"
+        assert "has not copied the changes" in ctl.error(*words, str(before))
+        assert "later" in ctl(*words, str(after))

@@ -90,7 +90,8 @@ impl<'a> Subscription<'a> {
         // A wrong registration fails before the queue. A right one keeps neither a snapshot nor writes while in it.
         open_when_settled(endpoint, registration).await?;
         // A raw feed starts from 0 for the present values. A log has only what follows its start.
-        if !registration.selection.is_log && !registration.selection.is_raw {
+        let wants_present = registration.selection.is_raw && registration.checkpoint.0 == 0;
+        if !registration.selection.is_log && !wants_present {
             let gate = &endpoint.service.host.node.resources.mirror;
             gate.check_changes_after(registration.checkpoint).map_err(FeedError::Refused)?;
         }
