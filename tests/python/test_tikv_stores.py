@@ -2,6 +2,7 @@
 
 import http.server
 import json
+import socket
 import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -9,9 +10,11 @@ from contextlib import ExitStack
 
 import grpc
 import pytest
+from client.backups import fails
 from client.cluster import Cluster
 from client.codec import encoded
 from client.ctl import Ctl
+from client.mirrors import Site
 from client.process import binary
 from client.protos import cdc, kv, pdpb
 from client.servers import start_pd
@@ -101,6 +104,25 @@ def test_no_raw_write_goes_to_a_store_with_a_change_feed(tikv):
     assert tikv.calls == []
     tikv.feeds = 0
     tikv.ctl("put", "k", "v")
+
+
+def test_no_copy_goes_to_a_store_whose_change_feeds_are_unknown(tikv, tmp_path):
+    cluster = tikv.cluster
+    with ExitStack() as stack:
+        source = Site(stack, tmp_path, "source")
+        source.ctl("put", "k", "v")
+        closed = stack.enter_context(socket.socket())
+        closed.bind(("127.0.0.1", 0))
+        silent = f"127.0.0.1:{closed.getsockname()[1]}"
+        meta = {"id": 9, "version": "8.5.0", "git_hash": "5f" * 20, "address": silent, "status_address": silent}
+        assert not cluster.pd.PutStore(
+            pdpb.PutStoreRequest(header=cluster.header, store=meta), timeout=60
+        ).header.error.type
+        refusal = fails(
+            None, "mirror", "copy", "--from", source.pd_address, "--to", cluster.pd_address, "--retry-timeout=5s"
+        )
+    assert f"TiKV's status port {silent}, which this machine must reach" in refusal
+    assert set(tikv.calls) <= {"RawScan"}
 
 
 def test_a_watch_refuses_what_tikv_mishandles(tikv):

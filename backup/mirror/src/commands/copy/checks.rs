@@ -53,13 +53,14 @@ pub(super) async fn check_target(target: &Side) -> Result<Option<u64>> {
     let tls = target.config.tls.as_ref();
     let stores = target.retry("list the stores", async || Ok(target.pd.stores().await?)).await?;
     tikv_stores::check_raw_writes(&stores, tls).await.map_err(|cause| target.error(cause))?;
+    let mut resolving = None;
     for store in stores.iter().filter(|store| tikv_stores::is_tikv(store)) {
-        // A store that is down may return.
-        if tikv_stores::resolves_timestamps(store, tls).await.unwrap_or(true) {
-            return Ok(Some(store.id));
+        // A store whose status port does not respond could serve a feed.
+        if tikv_stores::resolves_timestamps(store, tls).await.map_err(|cause| target.error(cause))? {
+            resolving.get_or_insert(store.id);
         }
     }
-    Ok(None)
+    Ok(resolving)
 }
 
 /// Reads the write and lock CFs, which are usually empty, and refuses the records of transactions. Their copies would lie
