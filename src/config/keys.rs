@@ -526,8 +526,8 @@ keys! {
     /// `basalt.replay-cap`.
     #[key("basalt.log-retention", "size")]
     log_retention: Option<u64> = None,
-    /// Time added to the election timeout of 0.7 s, for links that often pause; at most 1m. Twice the measured round
-    /// trip is added in any case. Nodes may differ in it.
+    /// Time added to the election timeout of 0.6 to 1.1 s, for links that often pause; at most 1m. Twice the measured
+    /// round trip is added in any case. Nodes may differ in it.
     #[key("basalt.election-delay", "duration")]
     election_delay: Duration = Duration::ZERO,
     /// A shard gives up its leaders when a Raft log write takes longer than this; not 0.
