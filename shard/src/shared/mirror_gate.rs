@@ -114,6 +114,10 @@ impl MirrorView {
         }
         let lacks = |from| format!("the mirror has not copied the data as of timestamp {ts}; read at {from} or later");
         match self.skipped_around(ts) {
+            // No timestamp would help yet, and raw reads name none.
+            _ if self.is_standby() && frontier < self.readable_from => Err(ReadRefusal::Never(
+                "this cluster is a standby that has not caught up since its rewind; see `basalt mirror status`".into(),
+            )),
             _ if ts < self.readable_from => Err(ReadRefusal::Never(lacks(self.readable_from))),
             Some((_, end)) => Err(ReadRefusal::Skipped(lacks(end))),
             None => Ok(()),

@@ -70,6 +70,18 @@ fn a_standby_serves_reads_from_its_first_complete_state_to_its_frontier() {
 }
 
 #[test]
+fn a_rewound_standby_names_a_timestamp_to_read_at_only_once_it_has_caught_up() {
+    let refusal = |frontier| match gate(MirrorView { frontier, readable_from: 200, ..view(Access::Standby) })
+        .check_read(TimeStamp(FRONTIER))
+    {
+        Err(ReadRefusal::Never(text)) => text,
+        other => panic!("{other:?}"),
+    };
+    assert!(refusal(199).starts_with("this cluster is a standby that has not caught up"));
+    assert!(refusal(200).ends_with("read at 200 or later"));
+}
+
+#[test]
 fn a_cluster_lacks_the_history_before_its_copy_in_every_role() {
     for access in ALL {
         let gate = gate(MirrorView { readable_from: 10, skipped: vec![(20, 30)], ..view(access) });
