@@ -29,6 +29,9 @@ pub struct Options {
     /// How long an import whose outcome is unknown may still take effect.
     #[default(Duration::from_secs(60))]
     pub doubt: Duration,
+    /// How long the feeds of a TiKV may stand still before the keys that they drop get regions of their own.
+    #[default(Duration::from_secs(3))]
+    pub stall_before_split: Duration,
     /// How often PD's state and the safe points are copied.
     #[default(Duration::from_secs(10))]
     pub pd_interval: Duration,

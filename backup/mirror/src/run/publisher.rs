@@ -112,11 +112,18 @@ impl Publisher<'_> {
                 least = self.session.source.timestamp().await?;
             }
         }
+        let mut since = executor::now();
         loop {
             let written = self.follower.wait_for(least, POLL_INTERVAL).await;
             let gaps = self.read_primary().await?;
             if let Some(written) = written {
                 return Ok((if may_read { least } else { written }, gaps));
+            }
+            if let Some(polled) = self.session.polled()
+                && executor::now().since(since) > self.session.options.stall_before_split
+            {
+                Box::pin(reconcile::isolate(self.session.source, polled)).await;
+                since = executor::now();
             }
         }
     }

@@ -9,7 +9,7 @@ use client::KeyRange;
 use super::session::Session;
 use crate::rows::Query;
 use crate::side::Lanes;
-use crate::{Result, keys};
+use crate::{Result, Side, keys};
 
 /// A page that is only hashed is this many times as large as one that is sent.
 const HASHED_PAGES: usize = 4;
@@ -42,21 +42,25 @@ pub(super) async fn ranges(session: &Session<'_>, ranges: Vec<KeyRange>, ts: u64
 
 /// Reconciles the keys that TiKV's feed would drop, and returns whether any have changed.
 pub(super) async fn polled(session: &Session<'_>, range: KeyRange, ts: u64) -> Result<bool> {
-    let (source, has_changed) = (session.source, ranges(session, vec![range.clone()], ts).await? > 0);
+    let has_changed = ranges(session, vec![range.clone()], ts).await? > 0;
     if has_changed {
-        // Their writes may also end the subscriptions to other keys of their regions.
-        let mut bounds: Vec<Bytes> = Vec::new();
-        for key in [range.start, range.end] {
-            let stored = Bytes::from(base::codec::memcomparable(&key));
-            bounds.extend(
-                source.region_of(&key).await.is_ok_and(|region| region.range.start != stored).then_some(stored),
-            );
-        }
-        if !bounds.is_empty() {
-            drop(source.pd.split_regions(bounds).await);
-        }
+        isolate(session.source, range).await;
     }
     Ok(has_changed)
+}
+
+/// Tries to give those keys regions of their own, because their writes may end the subscriptions to the rest of a region.
+pub(super) async fn isolate(source: &Side, range: KeyRange) {
+    let mut bounds: Vec<Bytes> = Vec::new();
+    for key in [range.start, range.end] {
+        let stored = Bytes::from(base::codec::memcomparable(&key));
+        // The cache may not know yet that PD has merged the regions again.
+        let is_missing = source.locate(&stored).await.is_ok_and(|region| region.range.start != stored);
+        bounds.extend(is_missing.then_some(stored));
+    }
+    if !bounds.is_empty() {
+        drop(source.pd.split_regions(bounds).await);
+    }
 }
 
 /// Reconciles the first keys of a range. Returns them, and how many it has changed.

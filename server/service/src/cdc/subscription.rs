@@ -256,13 +256,16 @@ impl<'a> Subscription<'a> {
             }
             let (mut capture, subscriber) = (std::mem::take(&mut self.capture), self.feed.subscriber.clone());
             let (view, resolved) = (self.feed.tap.view()?, self.feed.resolved.get());
-            // TiKV takes all live writes of keys that start with `r` for raw ones.
+            // TiKV takes all live writes of keys that start with `r` for raw ones. It drops them, and ends the region's
+            // subscriptions at those that it cannot decode.
             let drops_r = self.feed.tap.shard().ctx.config.poses_as_tikv && !self.feed.selection.is_raw;
+            let is_r = |change: &Modify| matches!(change, Modify::Put { key, .. } if key.starts_with(b"r"));
+            if drops_r && batch.iter().any(|write| write.index() % 3 == 0 && write.changes().iter().any(is_r)) {
+                return Err(FeedError::Congested);
+            }
             let step = move || {
                 for mut changes in batch.iter().map(shard::AppliedWrite::changes) {
-                    changes.retain(|change| {
-                        !(drops_r && matches!(change, Modify::Put { key, .. } if key.starts_with(b"r")))
-                    });
+                    changes.retain(|change| !(drops_r && is_r(change)));
                     capture.push(changes);
                 }
                 (capture.step(&view, resolved, step_bytes).map(|rows| Output::new(&*subscriber, rows)), capture)
@@ -396,8 +399,11 @@ fn open(endpoint: &CdcEndpoint, registration: &Registration) -> Result<(Rc<Feed>
     }
     let plan = RangePlan::for_backup(&shard, subscriber.region()).map_err(RegionError::from)?;
     let inbox = Rc::<Inbox>::default();
-    let (queue, quota, range) =
-        (inbox.clone(), subscriber.budget().quota.clone(), (selection.start.clone(), selection.end.clone()));
+    let (queue, quota) = (inbox.clone(), subscriber.budget().quota.clone());
+    let range = match shard.ctx.config.poses_as_tikv {
+        true => (region.start_key.clone(), region.end_key.clone()),
+        false => (selection.start.clone(), selection.end.clone()),
+    };
     let tap = Tap::open(&shard, &context, range, move |write| queue.push(write, &quota))?;
     let (resolved, (bound, idle_limit, is_confirming)) = (registration.checkpoint.into(), Default::default());
     Ok((Rc::new(Feed { subscriber, selection, tap, inbox, resolved, bound, idle_limit, is_confirming }), plan))

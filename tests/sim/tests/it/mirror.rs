@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use basalt_tests::sim::copy_to_a_slow_standby;
+use basalt_tests::sim::{copy_to_a_slow_standby, follow_a_tikv_under_writes_of_r_keys};
 
 #[test]
 fn a_copy_stops_sending_files_that_time_out() {
@@ -11,4 +11,12 @@ fn a_copy_stops_sending_files_that_time_out() {
         // A timeout of 5 s for each of the 40 files would take 200 s.
         assert!(elapsed < Duration::from_secs(30), "seed {seed}: the copy took {elapsed:?}");
     }
+}
+
+#[test]
+fn a_mirror_splits_off_the_keys_whose_writes_end_its_subscriptions_on_tikv() {
+    for seed in 0..3 {
+        assert!(follow_a_tikv_under_writes_of_r_keys(seed, None), "seed {seed}: the standby has not caught up");
+    }
+    assert!(!follow_a_tikv_under_writes_of_r_keys(0, Some(Duration::MAX)), "the writes hold no feed up");
 }

@@ -62,6 +62,7 @@ impl Commands {
             copy_step: Duration::from_millis(pick([50, 500, 10_000]) as u64),
             deletes_max: pick([1, 3, 4096]),
             doubt: Duration::from_secs(20),
+            stall_before_split: Duration::from_secs(1),
             pd_interval: Duration::from_secs(1),
         };
         Commands { api, options, last_words: RefCell::default() }

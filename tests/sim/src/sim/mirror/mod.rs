@@ -11,6 +11,7 @@ mod commands;
 mod compare;
 mod log;
 mod operator;
+mod r_keys;
 mod site;
 mod slow_standby;
 
@@ -28,6 +29,7 @@ use super::workload::{Blocked, History};
 use super::{Cluster, Fault, Feature, invariants};
 use commands::{Commands, PAUSE, below};
 use operator::Operator;
+pub use r_keys::follow_a_tikv_under_writes_of_r_keys;
 use site::Site;
 pub use slow_standby::copy_to_a_slow_standby;
 

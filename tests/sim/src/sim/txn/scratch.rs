@@ -36,6 +36,11 @@ impl Teller {
             let [start, end] = bounds(prefix);
             return drop(remove_part(&self.client, &start, &end).await);
         }
+        self.put_scratch(prefix).await;
+    }
+
+    /// Commits a key under `prefix`.
+    pub(in crate::sim) async fn put_scratch(&self, prefix: &str) {
         let (options, _hold) = (TxnOptions::plain(TTL_MS), self.history.gc_holds.hold());
         let Ok(mut txn) = Coordinator::begin(&self.client, options).await else { return };
         txn.change(&key(prefix, self.client.below(KEYS)), Change::Put(keys::value(txn.start_ts, "", 0)));
