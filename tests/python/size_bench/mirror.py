@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import os
 import subprocess
 import tempfile
 import time
@@ -25,6 +26,19 @@ ROW_BYTES = large_node.TABLE_BYTES / large_node.ROWS
 SAMPLE_SECONDS = 0.02
 COPY_SECONDS = 3600
 MEMORY_FACTOR = 10
+CPUS = sorted(os.sched_getaffinity(0))
+PRIMARY_CPUS, STANDBY_CPUS = CPUS[: (len(CPUS) + 1) // 2], CPUS[len(CPUS) // 2 :]
+
+
+@contextmanager
+def on_cpus(cpus):
+    """Confines this thread and the processes that it starts, as if they had machines of their own."""
+    before = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cpus)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, before)
 
 
 @contextmanager
@@ -73,21 +87,25 @@ def show_all(what, figures, digits=2):
     print(f"{what}:", *(f"{figure:.{digits}f}" for figure in sorted(figures)), flush=True)
 
 
+def load_primary(bed, seconds, *flags):
+    with on_cpus(PRIMARY_CPUS):
+        return commit(bed, seconds, *flags)
+
+
 def half_of_capacity(bed, seconds):
     """Returns the flags of a load at half of the rate that a cluster without a mirror reaches."""
-    capacity, _ = commit(bed, seconds)
+    capacity, _ = load_primary(bed, seconds)
     print(f"capacity without a mirror: {capacity:.0f} commits/s")
-    # With few commits in flight, the load would slow down whenever the standby takes the CPUs.
-    return "--no-load", f"--rate={capacity / 2:.0f}", "--in-flight=4096"
+    return "--no-load", f"--rate={capacity / 2:.0f}"
 
 
 def lag(args):
-    with cluster(args.nodes) as source:
+    with on_cpus(PRIMARY_CPUS), cluster(args.nodes) as source, on_cpus(STANDBY_CPUS):
         half, frontiers, reads = half_of_capacity(source, 2 * args.seconds), [], []
         with cluster(args.nodes) as target, mirror(source, target) as (process, _), ThreadPoolExecutor() as pool:
             wait_until_current(source, target)
             before, started = cpu_seconds(process.pid), time.monotonic()
-            load = pool.submit(commit, source, 6 * args.seconds, *half)
+            load = pool.submit(load_primary, source, 6 * args.seconds, *half)
             while not load.done():
                 frontiers.append(age(record(target)["frontier"]))
                 reads.append(age(target.cluster.timestamps(1)))
@@ -101,13 +119,13 @@ def lag(args):
 
 def cpu(args):
     """A stopped mirror cannot continue, so each round has a new standby."""
-    with cluster(args.nodes) as source:
+    with on_cpus(PRIMARY_CPUS), cluster(args.nodes) as source, on_cpus(STANDBY_CPUS):
         half, rates, ratios = half_of_capacity(source, 2 * args.seconds), [], []
         for _ in range(args.rounds):
-            rate_alone, cpu_alone = commit(source, args.seconds, *half)
+            rate_alone, cpu_alone = load_primary(source, args.seconds, *half)
             with cluster(args.nodes) as target, mirror(source, target):
                 wait_until_current(source, target)
-                rate, seconds = commit(source, args.seconds, *half)
+                rate, seconds = load_primary(source, args.seconds, *half)
                 wait_until_current(source, target)
                 succeeds(None, *words("stop", source, target))
             rates.append(rate / rate_alone)
