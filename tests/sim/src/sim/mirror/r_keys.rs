@@ -15,7 +15,7 @@ use crate::sim::{Cluster, Feature, Focus, Plan};
 const WRITERS: usize = 4;
 /// Delays the first resolved timestamp of a subscription, for which TiKV takes up to a second.
 const PD_LATENCY: Duration = Duration::from_millis(100);
-const PATIENCE: Duration = Duration::from_secs(15);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns whether the standby catches up in time. `stall_before_split` replaces the default.
 ///
@@ -59,8 +59,8 @@ pub fn follow_a_tikv_under_writes_of_r_keys(seed: u64, stall_before_split: Optio
     cluster.sim.spawn_on(cluster.client, async move {
         runner.commands.keep_running(runner.sites, &runner.has_faults, &runner.is_over).await;
     });
-    let has_caught_up =
-        cluster.block_on(LIMIT, async move { executor::timeout(PATIENCE, Box::pin(watcher.settle())).await.is_ok() });
+    let has_caught_up = cluster
+        .block_on(LIMIT, async move { executor::timeout(CATCH_UP_TIMEOUT, Box::pin(watcher.settle())).await.is_ok() });
 
     is_writing.set(false);
     cluster.run_for(Duration::from_secs(5));
