@@ -152,7 +152,8 @@ fn quoted(text: &str) -> Option<(Vec<u8>, usize)> {
     Some((digits.unwrap_or(bytes), text.len() - rest.len().saturating_sub(1)))
 }
 
-/// SQL errors do not escape the quotes within a value, so it ends only at the last one.
+/// SQL errors do not escape the quotes within a value, so it ends only at the last one. After a double quote, that one
+/// might be an apostrophe within another value, so the rest of `text` is taken too.
 fn single_quoted(text: &str) -> (Vec<u8>, usize) {
     let inner = &text[1..];
     let first = inner.split_once('\'').and_then(|(digits, rest)| rest.starts_with(" seq:").then_some(digits));
@@ -161,8 +162,8 @@ fn single_quoted(text: &str) -> (Vec<u8>, usize) {
         return (bytes, digits.len() + 2);
     }
     match inner.rsplit_once('\'') {
-        Some((value, _)) => (value.into(), value.len() + 2),
-        None => (inner.into(), text.len()),
+        Some((value, rest)) if rest.is_empty() || !value.contains('"') => (value.into(), value.len() + 2),
+        _ => (inner.into(), text.len()),
     }
 }
 
@@ -250,6 +251,7 @@ mod tests {
             ("error", r#""cannot read \"k\"\n""#, r#""cannot read ?\n""#),
             ("anything", r#""k""#, "?"),
             ("panic", "byte index 1 is out of bounds of `k`", "byte index 1 is out of bounds of ?"),
+            ("panic", r#"called `unwrap()` on Key("it's a word")"#, "called ?"),
         ];
         for (name, value, expected) in cases {
             assert_eq!(field(Mode::On, name, value), expected);
@@ -266,6 +268,8 @@ mod tests {
             let escaped = format!("\"{}\"", key.escape_ascii());
             for form in [format!("{key:?}"), format!("{lossy:?}"), Quoted(&key).to_string(), escaped] {
                 assert_eq!(text(Mode::On, &format!("at {form}, region 2")), "at ?, region 2", "{form}");
+                let after_single_quotes = text(Mode::On, &format!("bad value 'v' at {form}"));
+                assert!(["bad value ?", "bad value ? at ?"].contains(&&*after_single_quotes), "{after_single_quotes}");
             }
             assert_eq!(text(Mode::Marker, &format!("b\"{}\"", key.escape_ascii())).chars().next(), Some('‹'));
             // Any text is accepted.

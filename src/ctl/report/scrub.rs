@@ -53,7 +53,7 @@ pub(super) fn log_line(line: &str) -> String {
     }
     // Any other line may belong to a panic.
     let Some(header) = EVENT.find(line) else { return hide_urls(&field("panic", line)) };
-    let mut parts = split_fields(cut_at_mixed_quotes(&line[header.end()..], &['\''])).into_iter();
+    let mut parts = split_fields(cut_at_mixed_quotes(&line[header.end()..])).into_iter();
     let mut out = header.as_str().to_owned() + &field("", parts.next().unwrap_or_default());
     for (name, value) in parts.filter_map(|field| field.trim_start().split_once('=')) {
         let value = if SECRET_NAME.is_match(name) { HIDDEN.to_owned() } else { field(name, value) };
@@ -66,16 +66,15 @@ fn field(name: &str, value: &str) -> String {
     if OWN_FIELDS.contains(&name) {
         return value.to_owned();
     }
-    let quotes: &[char] = if name == "panic" { &['\'', '`'] } else { &['\''] };
-    redact::field(Mode::On, name, cut_at_mixed_quotes(&MARKED.replace_all(value, HIDDEN), quotes))
+    redact::field(Mode::On, name, &MARKED.replace_all(value, HIDDEN))
 }
 
-/// A value in single `quotes` ends at the last of them. If that one might be within a key in double quotes, the rest of
-/// the key would show. So such a text ends at its opening quote.
-fn cut_at_mixed_quotes<'a>(text: &'a str, quotes: &[char]) -> &'a str {
+/// A value in single quotes ends at the last of them. If that one might be within a key in double quotes, the rest of
+/// the key could be split into fields. So such a text ends at its opening quote.
+fn cut_at_mixed_quotes(text: &str) -> &str {
     let is_opening = |at: &usize| !text[..*at].ends_with(|before: char| before.is_ascii_alphabetic());
-    let first = text.match_indices(quotes).map(|(at, _)| at).find(is_opening);
-    match first.zip(text.rfind(quotes)) {
+    let first = text.match_indices('\'').map(|(at, _)| at).find(is_opening);
+    match first.zip(text.rfind('\'')) {
         Some((first, last)) if text[first..last].contains('"') => &text[..=first],
         _ => text,
     }
