@@ -2,6 +2,7 @@
 """Generates the coprocessor's collation tables from TiDB's WEIGHT_STRING of every code point.
 
 The TiDB must use the new collation framework, and accept root without a password on 127.0.0.1.
+TiDB 8.5 lacks gb18030_chinese_ci. Later versions have MySQL's weights, so that table comes from a MySQL, with --mysql.
 coprocessor/src/types/collation/weights.rs describes the format.
 """
 
@@ -37,6 +38,7 @@ COLLATIONS: dict[str, Rule] = {
     "gbk_bin": lambda _: (ord("?"),),
     "gbk_chinese_ci": lambda _: (ord("?"),),
 }
+MYSQL_COLLATIONS: dict[str, Rule] = {"gb18030_chinese_ci": lambda code: divmod(0xFF01E248 + code, 0x10000)}
 
 
 def sort_key(cursor: pymysql.cursors.Cursor, collation: str, text: str) -> bytes:
@@ -89,21 +91,22 @@ def encode_table(weights: list[Weights], rule: Rule) -> bytes:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("port", type=int, help="TiDB's SQL port")
+    parser.add_argument("port", type=int, help="the server's SQL port")
+    parser.add_argument("--mysql", action="store_true", help="the server is MySQL")
     parser.add_argument("--check", action="store_true", help="compare the tables instead of writing them")
     args = parser.parse_args()
     status = 0
     with pymysql.connect(host="127.0.0.1", port=args.port, user="root") as connection:
-        for collation, rule in COLLATIONS.items():
+        for collation, rule in (MYSQL_COLLATIONS if args.mysql else COLLATIONS).items():
             table = encode_table(fetch_weights(connection.cursor(), collation, rule), rule)
             path = TABLES / f"{collation}.bin"
             if not args.check:
                 path.write_bytes(table)
                 print(f"{path.name}: wrote {len(table)} bytes")
             elif path.exists() and path.read_bytes() == table:
-                print(f"{path.name}: matches TiDB")
+                print(f"{path.name}: matches the server")
             else:
-                print(f"{path.name}: differs from TiDB; run without --check to regenerate it")
+                print(f"{path.name}: differs from the server; run without --check to regenerate it")
                 status = 1
     return status
 

@@ -75,7 +75,6 @@ fn encode_value(value: Value<'_>, field: &FieldType, out: &mut Vec<u8>) -> Resul
 /// Like [`encode_value`], but with a string's sort key in its place, so that equal values get equal bytes.
 fn encode_comparable(value: Value<'_>, field: &FieldType, sort_key: &mut Vec<u8>, out: &mut Vec<u8>) -> Result<()> {
     let Value::String(text) = value else { return encode_value(value, field, out) };
-    field.collation.check_comparable()?;
     sort_key.clear();
     field.collation.write_sort_key(text, sort_key);
     encode_value(Value::String(sort_key), field, out)

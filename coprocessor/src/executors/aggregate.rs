@@ -69,10 +69,6 @@ impl Aggregate {
             return Err(Error::plan(format!("the aggregate {name} takes one argument")));
         };
         let (source, target) = (arg.eval_type(), field.tp.eval_type());
-        // MIN and MAX also compare an ENUM or a SET as a string.
-        if matches!(tp, ExprType::Min | ExprType::Max) && (target == EvalType::String || arg.field().tp.is_hybrid()) {
-            arg.field().collation.check_comparable()?;
-        }
         let (state, arg_type) = match (tp, target) {
             (ExprType::SumInt, EvalType::Int) => (State::SumBigint(Vec::new()), target),
             (ExprType::Sum | ExprType::Avg, EvalType::Decimal) if source == EvalType::Int => {

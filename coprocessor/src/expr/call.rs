@@ -6,7 +6,7 @@ use proto::tipb;
 
 use super::{Expr, Input, Operand};
 use crate::column::{CELL_BYTES, Column, Scalar, Value, check_size};
-use crate::types::{Collation, EvalType, FieldType};
+use crate::types::{EvalType, FieldType};
 use crate::{Error, EvalContext, Result};
 
 /// A call of a scalar function while its plan is built. Each method that takes `self` checks the number and the types
@@ -36,14 +36,6 @@ impl Call {
     pub(crate) fn arg_field(&self, index: usize) -> Result<FieldType> {
         let arg = self.args.get(index).ok_or_else(|| Error::plan(format!("argument {} is missing", index + 1)))?;
         Ok(arg.field.clone())
-    }
-
-    /// Returns the collation by which the function compares or matches operands of the type `operands`.
-    pub(crate) fn collation(&self, operands: EvalType) -> Result<Collation> {
-        if operands == EvalType::String {
-            self.field.collation.check_comparable()?;
-        }
-        Ok(self.field.collation)
     }
 
     /// Returns whether a cast is part of a UNION, where a negative number becomes an unsigned 0.

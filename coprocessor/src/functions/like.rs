@@ -12,7 +12,7 @@ pub(super) const FUNCTIONS: Table = &[(Sig::LikeSig, like)];
 
 /// The arguments are the text, the pattern and the escape character.
 fn like(call: Call) -> Result<Expr> {
-    let collation = call.collation(EvalType::String)?;
+    let collation = call.field.collation;
     let memo = Memo::default();
     call.vectorized::<i64>(&[EvalType::String, EvalType::String, EvalType::Int], move |cx, args, input| {
         let (texts, patterns, escapes) = (args[0].eval(cx, input)?, args[1].eval(cx, input)?, args[2].eval(cx, input)?);

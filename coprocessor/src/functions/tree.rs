@@ -13,16 +13,12 @@ use crate::{Error, EvalContext, Result, functions};
 const DEPTH_MAX: usize = 1000;
 
 impl Expr {
-    /// Builds an expression over input columns of the types in `schema`. Its values can be sorted and grouped.
+    /// Builds an expression over input columns of the types in `schema`.
     pub(crate) fn build(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Expr> {
-        let expr = build(expr, schema, cx, 1)?;
-        if expr.eval_type() == EvalType::String {
-            expr.field().collation.check_comparable()?;
-        }
-        Ok(expr)
+        build(expr, schema, cx, 1)
     }
 
-    /// Builds a column of a projection. Its values have the representation of its declared type, and are not compared.
+    /// Builds a column of a projection. Its values have the representation of its declared type.
     pub(crate) fn build_projected(expr: &tipb::Expr, schema: &[FieldType], cx: &mut EvalContext) -> Result<Expr> {
         let expr = build(expr, schema, cx, 1)?;
         let eval_type = expr.field().tp.eval_type();

@@ -1,13 +1,9 @@
 //! Plans over columns in the character set gb18030.
 
-use coprocessor::{ANALYZE, DAG};
-use proto::tipb::{
-    AnalyzeColumnsReq, AnalyzeReq, AnalyzeType, ColumnInfo, DagRequest, Executor, Expr, ExprType, FieldType,
-    ScalarFuncSig as Sig,
-};
+use proto::tipb::{ColumnInfo, DagRequest, Executor, Expr, ExprType, FieldType, ScalarFuncSig as Sig};
 use test_plans::*;
 
-use crate::support::{Row, run, select};
+use crate::support::{Row, select};
 
 const CHINESE_CI: i32 = -248;
 const BIN: i32 = -249;
@@ -48,7 +44,7 @@ fn gb18030_bin_orders_by_code_and_matches_bytes() {
 }
 
 #[test]
-fn gb18030_chinese_ci_works_without_its_weights() {
+fn gb18030_chinese_ci_columns_are_read_and_converted() {
     let selected = |executors: &[Executor]| select(&table(), &plan(CHINESE_CI, executors));
     let all = rows(WORDS.into_iter().rev());
     assert_eq!(selected(&[]), all);
@@ -61,31 +57,13 @@ fn gb18030_chinese_ci_works_without_its_weights() {
 }
 
 #[test]
-fn gb18030_chinese_ci_is_refused_where_it_would_compare() {
-    let filter = |sig, args: &[Expr]| selection(vec![collated(CHINESE_CI, call(sig, INT, args))]);
-    let pair = [input(0), text("a")];
-    let executors = [
-        filter(Sig::EqString, &pair),
-        filter(Sig::InString, &pair),
-        filter(Sig::Strcmp, &pair),
-        filter(Sig::FieldString, &pair),
-        filter(Sig::LikeSig, &[input(0), text("a"), constant(Cell::Int(92))]),
-        top_n(1, vec![by(input(0), false)], Vec::new()),
-        limit(1, vec![by(input(0), false)]),
-        aggregation(Vec::new(), vec![input(0)], false),
-        aggregation(vec![aggregate(ExprType::Max, TEXT, &[input(0)])], Vec::new(), false),
-    ];
-    let columns = AnalyzeColumnsReq {
-        bucket_size: 8,
-        sample_size: 8,
-        sketch_size: 8,
-        columns_info: vec![words(CHINESE_CI)],
-        ..Default::default()
-    };
-    let analyze = AnalyzeReq { tp: AnalyzeType::TypeFullSampling.into(), col_req: Some(columns), ..Default::default() };
-    let plans = executors.map(|executor| request(DAG, &plan(CHINESE_CI, &[executor])));
-    for (number, request) in plans.into_iter().chain([request(ANALYZE, &analyze)]).enumerate() {
-        let error = run(&table(), &request, 256).other_error;
-        assert!(error.contains("gb18030_chinese_ci"), "request {number}: {error:?}");
-    }
+fn gb18030_chinese_ci_orders_by_pinyin_and_ignores_case() {
+    let selected = |executor| select(&table(), &plan(CHINESE_CI, &[executor]));
+    let filtered = |sig, args: &[Expr]| selected(selection(vec![collated(CHINESE_CI, call(sig, INT, args))]));
+    let like = |pattern| filtered(Sig::LikeSig, &[input(0), text(pattern), constant(Cell::Int(92))]);
+    assert_eq!(selected(top_n(5, vec![by(input(0), false)], Vec::new())), rows(["a", "😀", "啊", "丂", "中"]));
+    assert_eq!(filtered(Sig::EqString, &[input(0), text("A ")]), rows(["a"]));
+    assert_eq!(filtered(Sig::InString, &[input(0), text("A"), text("中")]), rows(["中", "a"]));
+    assert_eq!(like("A%"), rows(["a"]));
+    assert_eq!(like("_"), rows(WORDS.into_iter().rev()));
 }

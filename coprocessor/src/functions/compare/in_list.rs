@@ -35,7 +35,7 @@ struct List {
 impl List {
     fn new<T: Comparable>(call: &Call) -> Result<List> {
         let needle = call.arg_field(0)?;
-        let rules = Rules::new(call.collation(T::TYPE)?, &needle, &needle);
+        let rules = Rules::new(call.field.collation, &needle, &needle);
         let mut list =
             List { constants: Column::new(T::TYPE, 0), constant_count: 0, miss: Some(0), rules, variables: Vec::new() };
         for (position, item) in call.args().iter().enumerate().skip(1) {

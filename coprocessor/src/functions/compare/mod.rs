@@ -97,7 +97,7 @@ const GE: Operator = Operator { orderings: 0b110, null_safe: false };
 const NULL_EQ: Operator = Operator { null_safe: true, ..EQ };
 
 fn compare<T: Comparable>(call: Call, operator: Operator) -> Result<Expr> {
-    let rules = Rules::new(call.collation(T::TYPE)?, &call.arg_field(0)?, &call.arg_field(1)?);
+    let rules = Rules::new(call.field.collation, &call.arg_field(0)?, &call.arg_field(1)?);
     call.binary_nullable::<T, T, i64>(move |_, left, right| {
         Ok(match (left, right) {
             (Some(left), Some(right)) => {

@@ -14,7 +14,7 @@ use super::{Sig, Table};
 use crate::column::Value;
 use crate::expr::{Call, Expr};
 use crate::types::collation::{Charset, utf8};
-use crate::types::{EvalType, FieldType, Str};
+use crate::types::{EvalType, Str};
 use crate::{Error, EvalContext, Flags, Result, code};
 
 pub(super) const FUNCTIONS: Table = &[
@@ -195,7 +195,7 @@ fn space(call: Call) -> Result<Expr> {
 }
 
 fn strcmp(call: Call) -> Result<Expr> {
-    let collation = call.collation(EvalType::String)?;
+    let collation = call.field.collation;
     call.binary::<Str, Str, i64>(move |_, left, right| Ok(Some(collation.compare(left, right) as i64)))
 }
 
@@ -209,8 +209,7 @@ fn elt(call: Call) -> Result<Expr> {
 
 /// Returns the position of the first argument among the others, or 0. As in TiDB, integers compare by their bits.
 fn field(call: Call, eval_type: EvalType) -> Result<Expr> {
-    let types = variadic(&call, eval_type, eval_type);
-    let field = FieldType { collation: call.collation(eval_type)?, ..call.field.clone() };
+    let (types, field) = (variadic(&call, eval_type, eval_type), call.field.clone());
     call.rowwise::<i64>(&types, move |_, row| {
         let position = match row.value(0) {
             Value::Null => None,

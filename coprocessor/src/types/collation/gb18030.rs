@@ -1,11 +1,15 @@
-//! The encoding GB 18030-2022, which gives every character a code of one, two or four bytes.
+//! The encoding GB 18030-2022, which gives every character a code of one, two or four bytes, and its collations.
 
 use std::cmp::Ordering;
 
 use encoding_rs::GB18030;
 
 use super::charset::gbk_code;
-use super::utf8;
+use super::{utf8, weights};
+
+static CHINESE_WEIGHTS: &[u8] = include_bytes!("tables/gb18030_chinese_ci.bin");
+/// The difference between the weight and the code point of a character beyond that table.
+const WEIGHT_OFFSET: u32 = 0xff01_e248;
 
 /// The private-use characters for which the standard differs from the web's GB18030, which `encoding_rs` implements.
 ///
@@ -31,14 +35,37 @@ pub(super) fn encode(text: &[u8], out: &mut Vec<u8>) {
     out.extend(encoded(text));
 }
 
-fn encoded(mut text: &[u8]) -> impl Iterator<Item = u8> {
+/// Orders two strings in `gb18030_chinese_ci`.
+pub(super) fn compare_chinese(left: &[u8], right: &[u8]) -> Ordering {
+    mapped(left, chinese_weight).cmp(mapped(right, chinese_weight))
+}
+
+pub(super) fn write_chinese_sort_key(text: &[u8], out: &mut Vec<u8>) {
+    out.extend(mapped(text, chinese_weight));
+}
+
+pub(super) fn chinese_weight(character: char) -> u32 {
+    let Some(stored) = weights::look_up(CHINESE_WEIGHTS, character as usize) else {
+        return WEIGHT_OFFSET + u32::from(character);
+    };
+    // Only a weight of four bytes starts with 0xFF. The table has it as two weights, of which the second may be zero.
+    let (first, second) = (u32::from(stored as u16), u32::from((stored >> 16) as u16));
+    if first < 0xff00 { first } else { first << 16 | second }
+}
+
+fn encoded(text: &[u8]) -> impl Iterator<Item = u8> {
+    mapped(text, code_of)
+}
+
+/// Returns the numbers of all characters in big-endian order, each without its leading zeros.
+fn mapped(mut text: &[u8], number_of: impl Fn(char) -> u32) -> impl Iterator<Item = u8> {
     let characters = std::iter::from_fn(move || {
         let (character, len) = utf8::first_char(text)?;
         text = &text[len..];
         Some(character)
     });
     characters
-        .map(code_of)
+        .map(number_of)
         .flat_map(|code| code.to_be_bytes().into_iter().skip((code | 1).leading_zeros() as usize / 8))
 }
 

@@ -39,6 +39,8 @@ enum Order {
     Weights(Weighting),
     /// By the bytes in GB18030. To LIKE, each byte of UTF-8 is a character.
     Gb18030,
+    /// By weights of up to four bytes, which ignore case and put Chinese characters in the order of their pinyin.
+    Gb18030Chinese,
 }
 
 impl Collation {
@@ -65,8 +67,10 @@ impl Collation {
             -87 => (Order::Weights(Weighting::GbkCode), true),
             // `gbk_chinese_ci`.
             -28 => (Order::Weights(Weighting::GbkChinese), true),
-            // `gb18030_bin`, and `gb18030_chinese_ci`, whose own order `check_comparable` refuses.
-            -249 | -248 => (Order::Gb18030, true),
+            // `gb18030_bin`.
+            -249 => (Order::Gb18030, true),
+            // `gb18030_chinese_ci`.
+            -248 => (Order::Gb18030Chinese, true),
             _ => return Err(Error::plan(format!("the collation with id {id} is not supported"))),
         };
         let id = id.unsigned_abs();
@@ -81,18 +85,6 @@ impl Collation {
         defaults.find(|collation| collation.charset.name() == charset)
     }
 
-    /// Refuses a collation whose weights are unknown. Its strings can be read, returned and converted, but a plan must
-    /// pass this check before it compares, groups or matches them.
-    pub fn check_comparable(self) -> Result<()> {
-        if self.order == Order::Gb18030 && self.named_ci {
-            return Err(Error::plan(
-                "the collation gb18030_chinese_ci is not supported in comparisons, sorting, grouping or statistics; \
-                 use gb18030_bin",
-            ));
-        }
-        Ok(())
-    }
-
     /// Orders two strings.
     #[inline]
     pub fn compare(self, left: &[u8], right: &[u8]) -> Ordering {
@@ -101,6 +93,7 @@ impl Collation {
             Order::Bytes | Order::CodePoints => left.cmp(right),
             Order::Weights(weighting) => weighting.compare(left, right),
             Order::Gb18030 => gb18030::compare(left, right),
+            Order::Gb18030Chinese => gb18030::compare_chinese(left, right),
         }
     }
 
@@ -111,6 +104,7 @@ impl Collation {
             Order::Bytes | Order::CodePoints => out.extend_from_slice(self.trim(text)),
             Order::Weights(weighting) => weighting.write_sort_key(self.trim(text), out),
             Order::Gb18030 => gb18030::encode(self.trim(text), out),
+            Order::Gb18030Chinese => gb18030::write_chinese_sort_key(self.trim(text), out),
         }
     }
 

@@ -3,7 +3,7 @@
 use memchr::memmem::Finder;
 
 use super::weights::Weighting;
-use super::{Collation, Order, utf8};
+use super::{Collation, Order, gb18030, utf8};
 use crate::Interrupt;
 
 /// A compiled LIKE pattern. Trailing spaces are significant in every collation.
@@ -108,6 +108,7 @@ fn contains_in_order(text: &[u8], parts: &[Finder<'_>]) -> bool {
 fn match_tokens(mut tokens: &[Token], order: Order, mut text: &[u8], interrupt: &Interrupt) -> bool {
     let is_like = |a: char, b: char| match order {
         Order::Weights(weighting) => weighting.is_like(a.into(), b.into()),
+        Order::Gb18030Chinese => gb18030::chinese_weight(a) == gb18030::chinese_weight(b),
         _ => a == b,
     };
     // The tokens after the latest `%`, and the text at which they are being tried. A mismatch backtracks only to that

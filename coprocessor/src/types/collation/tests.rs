@@ -6,9 +6,9 @@ use super::*;
 ///
 /// - -63 `binary`, -309 `utf8mb4_0900_bin`, -46 `utf8mb4_bin`, -47 `latin1_bin`
 /// - -45 `utf8mb4_general_ci`, -224 `utf8mb4_unicode_ci`, -255 `utf8mb4_0900_ai_ci`
-/// - -87 `gbk_bin`, -28 `gbk_chinese_ci`, -249 `gb18030_bin`
+/// - -87 `gbk_bin`, -28 `gbk_chinese_ci`, -249 `gb18030_bin`, -248 `gb18030_chinese_ci`
 /// - 45 `utf8mb4_general_ci` under the old framework, which compares bytes
-const IDS: [i32; 11] = [-63, -309, -46, -47, -45, -224, -255, -87, -28, -249, 45];
+const IDS: [i32; 12] = [-63, -309, -46, -47, -45, -224, -255, -87, -28, -249, -248, 45];
 
 fn collation(id: i32) -> Collation {
     Collation::from_id(id).expect("a collation")
@@ -41,6 +41,7 @@ fn sort_keys() {
         (-87, "613f"),
         (-28, "413f"),
         (-249, "6181308938"),
+        (-248, "41ff000058"),
     ];
     for (id, expected) in cases {
         assert_eq!(hex::encode(sort_key(id, "aß ".as_bytes())), expected, "collation {id}");
@@ -76,6 +77,12 @@ fn letter_case_matches_tidb() {
         let mapped = [charset.to_upper(text.as_bytes()), charset.to_lower(text.as_bytes())];
         assert_eq!(mapped.map(|text| crc32fast::hash(&text)), checksums, "{charset:?}");
     }
+}
+
+/// The checksum is that of MySQL 8.4's `WEIGHT_STRING` of the same text.
+#[test]
+fn gb18030_chinese_weights_match_mysql() {
+    assert_eq!(crc32fast::hash(&sort_key(-248, text_of(0..0x11_0000).as_bytes())), 0xb0b8d108);
 }
 
 #[test]
@@ -125,7 +132,7 @@ fn patterns_agree_with_a_model() {
     let mut prng = Prng::new(2);
     for _ in 0..20_000 {
         let (pattern, text) = (random_text(&mut prng, &pieces), random_text(&mut prng, &pieces));
-        for id in [-63, -46, -45] {
+        for id in [-63, -46, -45, -248] {
             let characters = |bytes: &[u8]| -> Vec<char> {
                 match id {
                     -63 => bytes.iter().copied().map(char::from).collect(),

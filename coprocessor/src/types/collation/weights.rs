@@ -2,7 +2,7 @@
 //!
 //! The tables hold MySQL's weights. Those of `unicode_ci` and `0900_ai_ci` are the primary weights of the Unicode
 //! Collation Algorithm's default table (DUCET, © Unicode, Inc.), versions 4.0.0 and 9.0.0.
-//! `tests/tidb/collation_tables.py` generates the tables from TiDB's `WEIGHT_STRING` of every code point.
+//! `tests/tidb/collation_tables.py` generates the tables from `WEIGHT_STRING` of every code point.
 //!
 //! A table is read in place. It divides the code points into blocks of 32, and is little endian:
 //!
@@ -116,7 +116,7 @@ impl Weighting {
 }
 
 #[inline]
-fn look_up(table: &[u8], code: usize) -> Option<Weights> {
+pub(super) fn look_up(table: &[u8], code: usize) -> Option<Weights> {
     let (words, _) = table.as_chunks();
     let word = |index: usize| u32::from_le_bytes(words[index]) as usize;
     let (number, position) = (code / BLOCK_LEN, code % BLOCK_LEN);
