@@ -32,6 +32,7 @@ core-holds     | module core_holds     | The longest poll of a core under very l
 data           | size data             | A node that loads NUMBER (3) GB, and updates them for MINUTES (0)
 versions       | size versions         | Scans of rows with 1 and 100 versions, and overwrites against inserts, in NUMBER (5) rounds
 lookups        | size lookups          | A pushed index lookup of 100 rows against its two requests, in NUMBER (5) rounds
+bulk-writes    | size bulk-writes      | The latency of gets beside flushes and compactions, in NUMBER (5) rounds
 connections    | size connections      | NUMBER (10000) idle connections
 slow-disks     | size disk             | Writes to three disks of NUMBER (50) MB/s for MINUTES (3). Needs root.
 changes        | size changes          | The lag and the cost of a feed and of a log backup

@@ -3,6 +3,7 @@
 import argparse
 import json
 import os
+import statistics
 import subprocess
 import tempfile
 import time
@@ -19,26 +20,17 @@ from client import calls
 
 from . import large_node
 from .changes import age, commit, show
-from .testbed import Testbed, cpu_seconds, proc_value
+from .changes import cpu as nodes_cpu
+from .testbed import Testbed, cpu_seconds, on_cpus, proc_value
 
 CONFIG = large_node.CONFIG + 'raftstore.capacity = "50GiB"'
 ROW_BYTES = large_node.TABLE_BYTES / large_node.ROWS
 SAMPLE_SECONDS = 0.02
 COPY_SECONDS = 3600
 MEMORY_FACTOR = 10
+TURN_SECONDS = 1
 CPUS = sorted(os.sched_getaffinity(0))
 PRIMARY_CPUS, STANDBY_CPUS = CPUS[: (len(CPUS) + 1) // 2], CPUS[len(CPUS) // 2 :]
-
-
-@contextmanager
-def on_cpus(cpus):
-    """Confines this thread and the processes that it starts, as if they had machines of their own."""
-    before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, cpus)
-    try:
-        yield
-    finally:
-        os.sched_setaffinity(0, before)
 
 
 @contextmanager
@@ -118,20 +110,27 @@ def lag(args):
 
 
 def cpu(args):
-    """A stopped mirror cannot continue, so each round has a new standby."""
-    with on_cpus(PRIMARY_CPUS), cluster(args.nodes) as source, on_cpus(STANDBY_CPUS):
-        half, rates, ratios = half_of_capacity(source, 2 * args.seconds), [], []
-        for _ in range(args.rounds):
-            rate_alone, cpu_alone = load_primary(source, args.seconds, *half)
-            with cluster(args.nodes) as target, mirror(source, target):
-                wait_until_current(source, target)
-                rate, seconds = load_primary(source, args.seconds, *half)
-                wait_until_current(source, target)
-                succeeds(None, *words("stop", source, target))
-            rates.append(rate / rate_alone)
-            ratios.append(seconds / cpu_alone / rates[-1])
-    show_all("the source's CPU per commit with a mirror, over none", ratios)
-    show_all("its rate of commits with a mirror, over none", rates)
+    """Loads a cluster without a mirror and one with a mirror in short turns, because the host's speed drifts."""
+    with on_cpus(PRIMARY_CPUS), cluster(args.nodes) as alone, cluster(args.nodes) as source, on_cpus(STANDBY_CPUS):
+        load_primary(source, 2 * args.seconds)
+        half, pairs = half_of_capacity(alone, 2 * args.seconds), []
+        with cluster(args.nodes) as target, mirror(source, target):
+            wait_until_current(source, target)
+
+            def turn(bed):
+                before = nodes_cpu(bed)
+                rate, _ = load_primary(bed, TURN_SECONDS, *half)
+                if bed is source:
+                    wait_until_current(source, target)
+                return rate, (nodes_cpu(bed) - before) / rate
+
+            for number in range(args.pairs):
+                turns = {bed: turn(bed) for bed in ((alone, source) if number % 2 else (source, alone))}
+                pairs.append([ours / theirs for ours, theirs in zip(turns[source], turns[alone])])
+            succeeds(None, *words("verify", source, target))
+    for what, ratios in zip(("rate of commits", "CPU per commit"), zip(*pairs)):
+        low, median, high = statistics.quantiles(ratios, n=4)
+        print(f"the source's {what} with a mirror, over none: median {median:.2f}, quartiles {low:.2f} and {high:.2f}")
 
 
 def outage(source, target):
@@ -229,8 +228,9 @@ def main():
     parser.add_argument("--only", default=",".join(parts), help="the parts to run, separated by commas")
     for flag, default, meaning in (
         ("--nodes", 3, "nodes of each cluster for lag, cpu and switch"),
-        ("--seconds", 4, "length of a round's load or rest; lag runs six times as long"),
-        ("--rounds", 5, "rounds of cpu, and switches"),
+        ("--seconds", 4, "rest before a switch; lag runs six times as long"),
+        ("--pairs", 41, "pairs of turns of cpu"),
+        ("--rounds", 5, "switches"),
         ("--regions", 1000, "regions of each cluster for switch"),
         ("--copy-mb", 720, "size of the data for copy"),
         ("--copies", 2, "pairs of a restore and a copy"),

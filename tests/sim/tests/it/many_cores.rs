@@ -11,7 +11,8 @@ fn cluster(seed: u64, nodes: usize) -> Cluster {
 #[test]
 fn sixteen_logs_leave_a_third_of_a_small_disk_to_reads() {
     let [automatic, unlimited] = [0, u64::MAX].map(|limit| cluster(1, 1).read_beside_many_logs(limit));
-    assert!(automatic >= 1000 && unlimited < 1000, "{automatic} and {unlimited} reads per second");
+    println!("{automatic} and {unlimited} reads per second");
+    assert!(automatic >= 1000 && unlimited < 1000);
 }
 
 #[test]
