@@ -122,7 +122,7 @@ impl Publisher<'_> {
             if let Some(polled) = self.session.polled()
                 && executor::now().since(since) > self.session.options.stall_before_split
             {
-                Box::pin(reconcile::isolate(self.session.source, polled)).await;
+                Box::pin(reconcile::isolate(self.session, polled)).await;
                 since = executor::now();
             }
         }

@@ -9,7 +9,7 @@ use client::KeyRange;
 use super::session::Session;
 use crate::rows::Query;
 use crate::side::Lanes;
-use crate::{Result, Side, keys};
+use crate::{Result, keys};
 
 /// A page that is only hashed is this many times as large as one that is sent.
 const HASHED_PAGES: usize = 4;
@@ -44,22 +44,35 @@ pub(super) async fn ranges(session: &Session<'_>, ranges: Vec<KeyRange>, ts: u64
 pub(super) async fn polled(session: &Session<'_>, range: KeyRange, ts: u64) -> Result<bool> {
     let has_changed = ranges(session, vec![range.clone()], ts).await? > 0;
     if has_changed {
-        isolate(session.source, range).await;
+        isolate(session, range).await;
     }
     Ok(has_changed)
 }
 
 /// Tries to give those keys regions of their own, because their writes may end the subscriptions to the rest of a region.
-pub(super) async fn isolate(source: &Side, range: KeyRange) {
-    let mut bounds: Vec<Bytes> = Vec::new();
+pub(super) async fn isolate(session: &Session<'_>, range: KeyRange) {
+    let (source, mut bounds) = (session.source, Vec::<Bytes>::new());
     for key in [range.start, range.end] {
         let stored = Bytes::from(base::codec::memcomparable(&key));
         // The cache may not know yet that PD has merged the regions again.
         let is_missing = source.locate(&stored).await.is_ok_and(|region| region.range.start != stored);
         bounds.extend(is_missing.then_some(stored));
     }
-    if !bounds.is_empty() {
-        drop(source.pd.split_regions(bounds).await);
+    if bounds.is_empty() {
+        return;
+    }
+    let failure = match source.pd.split_regions(bounds).await {
+        Ok(100..) => None,
+        Ok(_) => Some("PD has not finished the split".to_owned()),
+        Err(error) => Some(error.to_string()),
+    };
+    if !session.has_split_failed.replace(failure.is_some())
+        && let Some(failure) = failure
+    {
+        session.progress.note(&format!(
+            "warning: cannot split {source} at the keys `r` and `s`: {failure}; retrying. Until then, writes of keys \
+             that start with `r` can stall the mirror"
+        ));
     }
 }
 

@@ -42,6 +42,8 @@ pub(super) struct Session<'a> {
     turn: Mutex<()>,
     /// The regions that the copy has finished, also since the last checkpoint.
     pub(super) copied_regions: Cell<u64>,
+    /// Whether the last split of the polled keys has failed. Only the first failure in a row is reported.
+    pub(super) has_split_failed: Cell<bool>,
     /// The ids of the keyspaces that were copied, or that a row has had.
     keyspaces: RefCell<BTreeSet<u32>>,
     has_new_keyspace: Cell<bool>,
@@ -64,6 +66,7 @@ impl<'a> Session<'a> {
             copied_regions: Cell::new(claimed.copied_regions.0),
             record: RefCell::new(claimed),
             turn: Mutex::default(),
+            has_split_failed: Cell::new(false),
             keyspaces: RefCell::default(),
             has_new_keyspace: Cell::new(false),
         }

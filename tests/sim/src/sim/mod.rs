@@ -71,7 +71,7 @@ pub use faults::Fault;
 pub use features::{Feature, Features};
 pub use import_scenarios::{FileLoss, Sequel};
 pub use many_cores_scenarios::Activity;
-pub use mirror::{copy_to_a_slow_standby, follow_a_tikv_under_writes_of_r_keys};
+pub use mirror::{copy_to_a_slow_standby, follow_a_tikv_that_cannot_split, follow_a_tikv_under_writes_of_r_keys};
 pub use quorum_loss::run_quorum_loss;
 pub use repair_scenarios::RepairLayout;
 pub use scenarios::BUGS_WITH_SCENARIO;

@@ -29,7 +29,7 @@ use super::workload::{Blocked, History};
 use super::{Cluster, Fault, Feature, invariants};
 use commands::{Commands, PAUSE, below};
 use operator::Operator;
-pub use r_keys::follow_a_tikv_under_writes_of_r_keys;
+pub use r_keys::{follow_a_tikv_that_cannot_split, follow_a_tikv_under_writes_of_r_keys};
 use site::Site;
 pub use slow_standby::copy_to_a_slow_standby;
 
