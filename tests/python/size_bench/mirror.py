@@ -24,6 +24,8 @@ from .changes import cpu as nodes_cpu
 from .testbed import Testbed, cpu_seconds, on_cpus, proc_value
 
 CONFIG = large_node.CONFIG + 'raftstore.capacity = "50GiB"'
+# A split would spread the leaders of one cluster and not of the other, which changes the CPU time more than a mirror does.
+NO_LOAD_SPLITS = "\nbasalt.split-min-load-share = 1.0"
 ROW_BYTES = large_node.TABLE_BYTES / large_node.ROWS
 SAMPLE_SECONDS = 0.02
 COPY_SECONDS = 3600
@@ -34,12 +36,12 @@ PRIMARY_CPUS, STANDBY_CPUS = CPUS[: (len(CPUS) + 1) // 2], CPUS[len(CPUS) // 2 :
 
 
 @contextmanager
-def cluster(nodes):
+def cluster(nodes, settings=""):
     """A cluster that merges no regions. Its data is removed with it."""
     with tempfile.TemporaryDirectory(prefix="basalt-mirror-") as name, ExitStack() as stack:
         root = Path(name)
         first, *others = (root / str(node) for node in range(nodes))
-        bed = Testbed(stack, root, first, CONFIG, other_data=others)
+        bed = Testbed(stack, root, first, CONFIG + settings, other_data=others)
         bed.cluster.http("config", {"merge-schedule-limit": 0})
         wait_for("all replicas", lambda: len(bed.cluster.place(b"").region.peers) == min(nodes, 3))
         yield bed
@@ -111,7 +113,12 @@ def lag(args):
 
 def cpu(args):
     """Loads a cluster without a mirror and one with a mirror in short turns, because the host's speed drifts."""
-    with on_cpus(PRIMARY_CPUS), cluster(args.nodes) as alone, cluster(args.nodes) as source, on_cpus(STANDBY_CPUS):
+    with (
+        on_cpus(PRIMARY_CPUS),
+        cluster(args.nodes, NO_LOAD_SPLITS) as alone,
+        cluster(args.nodes, NO_LOAD_SPLITS) as source,
+        on_cpus(STANDBY_CPUS),
+    ):
         load_primary(source, 2 * args.seconds)
         half, pairs = half_of_capacity(alone, 2 * args.seconds), []
         with cluster(args.nodes) as target, mirror(source, target):
@@ -128,6 +135,8 @@ def cpu(args):
                 turns = {bed: turn(bed) for bed in ((alone, source) if number % 2 else (source, alone))}
                 pairs.append([ours / theirs for ours, theirs in zip(turns[source], turns[alone])])
             succeeds(None, *words("verify", source, target))
+            regions = [bed.cluster.http("stats/region")["count"] for bed in (alone, source)]
+            assert regions[0] == regions[1], f"the clusters are not comparable: they have {regions} regions"
     for what, ratios in zip(("rate of commits", "CPU per commit"), zip(*pairs)):
         low, median, high = statistics.quantiles(ratios, n=4)
         print(f"the source's {what} with a mirror, over none: median {median:.2f}, quartiles {low:.2f} and {high:.2f}")
