@@ -24,7 +24,7 @@ from .changes import cpu as nodes_cpu
 from .testbed import Testbed, cpu_seconds, on_cpus, proc_value
 
 CONFIG = large_node.CONFIG + 'raftstore.capacity = "50GiB"'
-# A split would spread the leaders of one cluster and not of the other, which changes the CPU time more than a mirror does.
+# A split could spread the leaders of only one cluster, which changes the CPU time more than a mirror does.
 NO_LOAD_SPLITS = "\nbasalt.split-min-load-share = 1.0"
 ROW_BYTES = large_node.TABLE_BYTES / large_node.ROWS
 SAMPLE_SECONDS = 0.02
