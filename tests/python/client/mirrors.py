@@ -1,6 +1,7 @@
 """The commands of `basalt mirror` as a user runs them, and clusters that a test can kill and restart."""
 
 import json
+import shutil
 import socket
 import subprocess
 from collections.abc import Iterator, Sequence
@@ -66,6 +67,18 @@ class Site(Cluster):
         self.start_pd()
         self.start_node().ready()
         self.reconnect()
+
+    def save_image(self) -> None:
+        """Copies the data of the whole cluster, which restarts for that."""
+        self.kill()
+        subprocess.run(["cp", "-a", "--sparse=always", self.root, self.root.with_suffix(".image")], check=True)
+        self.restart()
+
+    def restore_image(self) -> None:
+        """Takes the cluster back to that copy, and leaves it stopped."""
+        self.kill()
+        shutil.rmtree(self.root)
+        self.root.with_suffix(".image").rename(self.root)
 
     def reconnect(self) -> None:
         """Waits until the channels have left their backoff."""

@@ -51,13 +51,15 @@ pub fn promote<'a>(standby: &'a Side, promotion: &'a Promotion, progress: &'a dy
 
 async fn check(standby: &Side, record: &MirrorRecord, promotion: &Promotion) -> Result<()> {
     let refuse = |reason: &str| Err(Error::Refused(format!("{standby} {reason}")));
+    let loses_frontier =
+        (record.role, record.next_role) == (MirrorRole::Rewinding, MirrorRole::Standby) && !record.pending.is_empty();
     if record.role == MirrorRole::Independent {
         return refuse("is no standby");
     } else if record.role == MirrorRole::Fenced && record.fence_ms == 0 {
         return refuse("was closed for an export; finish `basalt mirror rewind`, or open it with `basalt mirror stop`");
     } else if record.is_primary() {
         return refuse("is the primary; name the standby with --to");
-    } else if record.frontier == 0 {
+    } else if record.frontier == 0 || loses_frontier {
         return refuse("has no complete copy of any moment; `basalt mirror stop` opens it with the data that it has");
     } else if standby.is_tikv && promotion.is_trial {
         return refuse("runs TiKV, which cannot be rewound after a trial");

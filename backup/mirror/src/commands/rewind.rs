@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use backup::Progress;
+use base::TimeStamp;
 use client::{Change, ChangeFeed, Extras, FeedOptions, KeyRange, LockPolicy};
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::cdcpb::event::Row;
@@ -10,6 +11,9 @@ use proto::cdcpb::event::Row;
 use crate::roles::{end_flashbacks, finish_rewinding};
 use crate::rows::Query;
 use crate::{Command, Error, Options, Pair, Result, Rewound, Side, State, keys};
+
+/// A primary gets a copy of the checkpoint every second, so it normally trails the frontier by less than this.
+const COPY_AGE_MAX_MS: u64 = 3000;
 
 /// A write of a former primary that the new one lacks.
 pub enum Lost {
@@ -129,6 +133,13 @@ async fn check(pair: &Pair<'_>) -> Result<()> {
     side.check_no_log_backup().await
 }
 
+/// Returns whether a former primary may lack commits from before the promotion, as when it was restored from a copy.
+fn may_have_gone_back(former: &MirrorRecord, primary: &MirrorRecord) -> bool {
+    // A switch would have demoted it.
+    let has_missed_a_switch = primary.next_role != MirrorRole::Primary || primary.epoch > former.epoch + 1;
+    has_missed_a_switch || TimeStamp(primary.promoted_at.saturating_sub(former.checkpoint)).millis() > COPY_AGE_MAX_MS
+}
+
 /// Removes the writes of `sides[1]` that `sides[0]` lacks, and makes it the standby. Those of a former primary are removed
 /// only if `may_discard`. Returns `None` if it is a standby already.
 pub fn rewind<'a>(
@@ -157,7 +168,13 @@ pub fn rewind<'a>(
             side.update(seen, stopped).await?
         } else {
             check(&pair).await?;
+            let must_compare =
+                pair.state == State::Diverged(1) && seen.is_primary() && may_have_gone_back(seen, primary);
+            if must_compare {
+                progress.note(&format!("warning: {side} may lack earlier commits too, so all its data is compared"));
+            }
             let change = |record: MirrorRecord| MirrorRecord {
+                pending: if must_compare { vec![Default::default()] } else { record.pending.clone() },
                 next_role: MirrorRole::Standby,
                 epoch: primary.epoch,
                 frontier,

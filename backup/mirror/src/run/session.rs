@@ -156,18 +156,23 @@ impl<'a> Session<'a> {
         self.check_gc().await
     }
 
-    /// Starts over from the present if the copy has yet to begin, or GC has removed what the feeds need.
+    /// Starts over from the present if the copy has yet to begin, GC has removed what the feeds need, or the standby has
+    /// lost progress. The gaps of that period are no longer listed.
     async fn check_gc(&self) -> Result<()> {
         let (source, target, record) = (self.source, self.writer.side, self.record());
         let collected = if target.is_tikv { 0 } else { target.safe_points().await?.highest() };
         let frontier = if collected > record.frontier { 0 } else { record.frontier };
         let (now, mut checkpoint) = (source.timestamp().await?, record.checkpoint);
-        let is_intact = checkpoint >= collected.max(1)
+        let has_gone_back = checkpoint < self.primary.borrow().frontier.max(1);
+        let is_intact = !has_gone_back
+            && checkpoint >= collected
             && source.safe_points().await?.highest() <= checkpoint
             && chores::hold(source, &record, checkpoint, now).await?;
         let has_begun = record.pending != [Default::default()] || record.copied_regions.1 > 0;
         let is_new = !has_begun || !is_intact;
-        if has_begun && !is_intact {
+        if has_begun && has_gone_back {
+            self.progress.note(&format!("warning: {target} has lost progress, so all data is compared again"));
+        } else if has_begun && !is_intact {
             let (side, since) = (if checkpoint < collected { target } else { source }, backup::Moment(checkpoint));
             self.progress.note(&format!("warning: GC on {side} has passed {since}, so all data is compared again"));
         }

@@ -35,7 +35,7 @@ impl Side {
     /// Stores `change` of the record, for as long as that has the generation of `seen`. Returns the stored record.
     ///
     /// # Errors
-    /// [`Error::Superseded`] if it has another.
+    /// [`Error::Superseded`] if it has another, or is older than `seen`, as in a cluster that was restored from a copy.
     pub(crate) async fn update(
         &self,
         seen: &MirrorRecord,
@@ -52,6 +52,8 @@ impl Side {
             if current.generation != seen.generation {
                 // An earlier attempt may have succeeded without a response.
                 return Ok((*sent.borrow() == Some(identity(&current))).then_some(current));
+            } else if current.revision < seen.revision {
+                return Ok(None);
             }
             let changed = MirrorRecord { revision: current.revision, ..change(current) };
             sent.replace(Some(identity(&changed)));

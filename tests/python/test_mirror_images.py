@@ -1,0 +1,53 @@
+"""A whole cluster returns from an older copy of its disks."""
+
+import pytest
+from client.backups import read, write
+from client.patience import wait_for
+
+
+def tell_primary(mirror):
+    """Waits until the standby is current, and the primary has a copy of its frontier."""
+    mirror.catch_up()
+    frontier = mirror.target.record()["frontier"]
+    wait_for("the primary's copy", lambda: mirror.source.record()["frontier"] >= frontier)
+
+
+def test_a_running_mirror_notices_that_its_standby_has_gone_back(mirror):
+    source, target = mirror.source, mirror.target
+    write(source, {b"k0": b"1"})
+    with mirror.following():
+        target.save_image()
+        write(source, {b"k0": None, b"k1": b"1"})
+        tell_primary(mirror)
+        target.restore_image()
+        target.restart()
+        write(source, {b"k2": b"1"})
+        mirror.catch_up()
+        assert read(target, b"k") == {b"k1": b"1", b"k2": b"1"}
+    assert "has lost progress, so all data is compared again" in mirror.log.read_text()
+
+
+@pytest.mark.parametrize("command", ["switch", "promote"])
+def test_a_former_primary_gets_the_commits_that_its_copy_lacks(mirror, command):
+    source, target, back = mirror.source, mirror.target, mirror.reversed()
+    write(source, {b"k0": b"1"})
+    with mirror.following():
+        source.save_image()
+        saved_at = source.timestamps(1)
+        write(source, {b"k0": None, b"k1": b"1"})
+        if command == "promote":
+            # Only the age of its record tells such a copy from the cluster itself.
+            wait_for("a later timestamp", lambda: source.timestamps(1) > saved_at + (4000 << 18))
+        mirror.catch_up()
+        if command == "switch":
+            mirror("switch")
+    source.restore_image()
+    if command == "promote":
+        mirror.only(target)("promote")
+    source.restart()
+
+    messages = back("rewind", "--discard")["messages"]
+    with back.running():
+        back.catch_up()
+        assert read(source, b"k") == {b"k1": b"1"}
+    assert "may lack earlier commits" in messages
