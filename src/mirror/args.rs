@@ -96,6 +96,9 @@ pub(super) struct PromoteArgs {
     /// Promote although the primary responds, or although the standby runs TiKV and may have parts of transactions.
     #[arg(long, conflicts_with = "trial")]
     pub(super) force: bool,
+    /// Promote a cluster that is in a trial, which removes the trial's writes.
+    #[arg(long, conflicts_with = "trial")]
+    pub(super) discard: bool,
     #[command(flatten)]
     pub(super) stopped: StoppedStores,
 }

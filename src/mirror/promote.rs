@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use backup::Progress as _;
+use base::Instant;
+use futures_util::future::join_all;
 use mirror::{Pair, Promotion, Side, State};
 use pd_client::{MirrorRecord, MirrorRole};
 
@@ -17,15 +19,14 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &Display) -> Result<Report> {
     let standby = to.connect().await?;
     let record = standby.record().await?;
-    if !args.trial && record.role != MirrorRole::Independent && is_primary_alive(from, &standby, &record).await? {
-        let primary = &record.peer.endpoints;
-        if !args.force {
-            bail!(
-                "the primary {primary} still responds, and a promotion would lose its later writes; use `basalt mirror \
-                 switch` or `promote --trial`, or keep its clients away and add --force"
-            );
-        }
-        display.note(&format!("warning: {primary} still responds and accepts writes, which {standby} will not get"));
+    if !args.trial && record.role != MirrorRole::Independent {
+        check_primary(probe(from, &standby, &record).await?, (&standby, &record), args.force, display)?;
+    }
+    if !args.trial && record.role == MirrorRole::Trial && !args.discard {
+        bail!(
+            "{standby} is in a trial, whose writes a promotion removes; give them up with --discard, or keep them with \
+             `basalt mirror stop --to {standby}`"
+        );
     }
     let promotion = Promotion { is_trial: args.trial, is_forced: args.force, stopped_stores: args.stopped.ids.clone() };
     let rewound = mirror::promote(&standby, &promotion, display).await?;
@@ -38,33 +39,83 @@ pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &
     Ok(report::promoted(&standby, &record.peer.endpoints, args.trial, &rewound))
 }
 
-/// Returns whether a promotion that is not yet decided would leave two primaries.
-async fn is_primary_alive(mut from: Address, standby: &Side, record: &MirrorRecord) -> Result<bool> {
+/// What a promotion knows of the primary.
+enum Probe {
+    /// The promotion is decided already, or the other cluster is no primary.
+    Harmless,
+    Alive,
+    /// This address of its PD accepts connections, but its role could not be read there.
+    Listening(String),
+    /// No cluster with its id responds at these addresses.
+    Unreachable(String),
+}
+
+fn check_primary(
+    probe: Probe,
+    (standby, record): (&Side, &MirrorRecord),
+    force: bool,
+    display: &Display,
+) -> Result<()> {
+    let primary = &record.peer.endpoints;
+    let warning = match probe {
+        Probe::Harmless => return Ok(()),
+        Probe::Alive if !force => bail!(
+            "the primary {primary} still responds, and a promotion would lose its later writes; use `basalt mirror \
+             switch` or `promote --trial`, or keep its clients away and add --force"
+        ),
+        Probe::Listening(address) if !force => bail!(
+            "the primary may be alive: {address} accepts connections, but has not told its role; if it uses TLS, give \
+             --from-cacert, --from-cert and --from-key, or else keep its clients away and add --force"
+        ),
+        Probe::Alive => format!("{primary} still responds and accepts writes, which {standby} will not get"),
+        Probe::Listening(address) => format!("{address} accepts connections, so the primary may still accept writes"),
+        Probe::Unreachable(tried) => format!("the primary does not respond at {tried}, and counts as lost"),
+    };
+    display.note(&format!("warning: {warning}"));
+    Ok(())
+}
+
+/// Finds out whether a promotion would leave two primaries.
+async fn probe(mut from: Address, standby: &Side, record: &MirrorRecord) -> Result<Probe> {
     let is_decided =
         record.is_primary() || (record.role, record.next_role) == (MirrorRole::Rewinding, MirrorRole::Primary);
     let (deadline, recorded) =
         (executor::now() + PROBE_TIME, record.peer.endpoints.split(',').map(String::from).collect());
     let mut candidates: Vec<Vec<String>> = vec![std::mem::take(&mut from.endpoints), recorded];
     candidates.dedup();
-    for endpoints in candidates.into_iter().filter(|endpoints| !endpoints.is_empty()) {
-        from.endpoints = endpoints;
+    let mut silent = Vec::new();
+    for endpoints in candidates.iter().filter(|endpoints| !endpoints.is_empty()) {
+        from.endpoints.clone_from(endpoints);
         from.load()?;
-        if let Ok(primary) = from.connect_to_pd(PROBE_TIME).await
-            && primary.pd.cluster_id() == record.peer.cluster_id
-            && let Ok(pair) = Pair::read([&primary, standby]).await
-        {
-            return match pair.state {
-                State::Opening(1) | State::Diverged(1) => bail!("{}", pair.describe()),
-                _ => Ok(!is_decided && pair.records[0].is_primary()),
-            };
+        match from.connect_to_pd(PROBE_TIME).await {
+            Ok(other) if other.pd.cluster_id() != record.peer.cluster_id => {}
+            Ok(primary) => match Pair::read([&primary, standby]).await {
+                Ok(pair) if matches!(pair.state, State::Opening(1) | State::Diverged(1)) => {
+                    bail!("{}", pair.describe())
+                }
+                Ok(pair) if !is_decided && pair.records[0].is_primary() => return Ok(Probe::Alive),
+                Ok(_) => return Ok(Probe::Harmless),
+                Err(_) => silent.extend(endpoints),
+            },
+            Err(_) => silent.extend(endpoints),
         }
     }
-    if record.role != MirrorRole::Standby {
-        return Ok(false);
+    if is_decided {
+        return Ok(Probe::Harmless);
+    } else if record.role == MirrorRole::Standby && has_frontier_moved(standby, record, deadline).await? {
+        return Ok(Probe::Alive);
     }
-    // The primary's certificates may be missing, so a frontier that moves counts too. The mirror may still write what it
-    // had read before a failure.
+    let listens = async |address: &String| {
+        let dialed = executor::timeout(PROBE_TIME, Box::pin(net::Transport::dial(address, None))).await;
+        matches!(dialed, Ok(Ok(_))).then(|| address.clone())
+    };
+    let listening = join_all(silent.into_iter().map(listens)).await.into_iter().flatten().next();
+    Ok(listening.map_or_else(|| Probe::Unreachable(candidates.concat().join(",")), Probe::Listening))
+}
+
+/// `run` may reach the primary although this machine does not. It may also still write what it had read before a failure.
+async fn has_frontier_moved(standby: &Side, seen: &MirrorRecord, deadline: Instant) -> Result<bool> {
     executor::sleep_until(deadline).await;
-    let age = base::TimeStamp(standby.record().await?.frontier.saturating_sub(record.frontier)).millis();
+    let age = base::TimeStamp(standby.record().await?.frontier.saturating_sub(seen.frontier)).millis();
     Ok(age >= PROBE_TIME.as_millis() as u64 * 3 / 4)
 }

@@ -57,8 +57,11 @@ pub(super) fn compared(result: &Comparison, has_repaired: bool) -> Report {
     let json = json!({
         "frontier": frontier, "keys": keys, "bytes": bytes, "differing": differing, "repaired": repaired, "examples": examples,
     });
-    let remedy =
-        if has_repaired { "something keeps changing them past the mirror" } else { "add --repair to correct them" };
+    let remedy = if has_repaired {
+        "something keeps changing them past the mirror"
+    } else {
+        "add --repair to give it the primary's keys, but back it up first if the primary may have lost data"
+    };
     let failure = (*differing > 0).then(|| format!("{differing} keys differ on the standby; {remedy}"));
     Report { failure, ..Report::new(text, json) }
 }
@@ -125,7 +128,10 @@ pub(super) fn stopped(sides: &[(&Side, &MirrorRecord, Option<Rewound>)]) -> Repo
     if let [(_, record, _)] = sides
         && record.role != MirrorRole::Independent
     {
-        lines.push(format!("{0} keeps its role until `basalt mirror stop --to {0}`", record.peer.endpoints));
+        lines.push(format!(
+            "{0} was not named, and keeps any role; see `basalt mirror status --to {0}`",
+            record.peer.endpoints
+        ));
     }
     let cluster = |(side, _, rewound): &(&Side, _, Option<Rewound>)| json!({ "pd": side.to_string(), "frontier": rewound.as_ref().map(|rewound| rewound.frontier) });
     Report::new(lines.join("\n"), json!({ "clusters": sides.iter().map(cluster).collect::<Vec<_>>() }))

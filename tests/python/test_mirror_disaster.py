@@ -1,9 +1,12 @@
 """The primary is lost, the standby is promoted, and the former primary returns."""
 
 import json
+import socket
+from contextlib import ExitStack, suppress
 
 from client.backups import COMMAND_SECONDS, read, write
-from client.mirrors import RECORD_KEY
+from client.mirrors import RECORD_KEY, Commands, Mirror, Site
+from client.patience import wait_for
 from test_mirror_standby import refuses_writes
 from test_range_deletes import delete_range
 
@@ -42,6 +45,9 @@ def test_the_lost_writes_of_a_killed_primary_are_exported(mirror, tmp_path):
 
     source.restart()
     assert mirror("status")["state"] == "diverged"
+    with mirror.running():
+        for site in source, target:
+            wait_for("the obstacle", lambda site=site: "is its former primary" in site.record()["obstacle"])
     assert "--export FILE" in back.error("rewind")
     taken, file = tmp_path / "taken", tmp_path / "lost.jsonl"
     taken.write_text("other writes")
@@ -93,8 +99,11 @@ def test_keys_that_only_a_trial_has_deleted_are_exported(mirror, tmp_path):
     mirror("promote", "--trial")
     delete_range(target, b"k/range/", b"k/range0")
     source.kill()
+    assert "give them up with --discard" in mirror.only(target).error("promote")
+    assert target.record()["role"] == "trial"
     for _ in range(2):
-        assert mirror.only(target)("promote")["changed_ranges"] == [[b"k/range/".hex(), b"k/range0".hex()]]
+        promoted = mirror.only(target)("promote", "--discard")
+        assert promoted["changed_ranges"] == [[b"k/range/".hex(), b"k/range0".hex()]]
 
     source.restart()
     mirror.reversed()("rewind", "--export", file)
@@ -126,3 +135,45 @@ def test_run_ends_with_the_mirror_although_the_standby_is_gone(mirror):
         mirror.target.kill()
         mirror.only(mirror.source)("stop")
         assert run.wait(COMMAND_SECONDS) == 0
+
+
+def test_a_primary_that_listens_in_silence_is_replaced_only_by_force(mirror):
+    with mirror.following():
+        pass
+    mirror.source.kill()
+    host, port = mirror.source.pd_address.split(":")
+
+    def listen():
+        # The kernel closes the sockets of a killed process's ring a moment later.
+        with suppress(OSError):
+            return socket.create_server((host, int(port)))
+
+    with wait_for("the port", listen):
+        assert "accepts connections, but has not told its role" in mirror.only(mirror.target).error("promote")
+    assert refuses_writes(mirror.target)
+    assert f"does not respond at {mirror.source.pd_address}" in mirror.only(mirror.target)("promote")["messages"]
+
+
+def test_run_records_the_present_addresses(mirror):
+    with mirror.following():
+        pass
+    source, target = (site.pd_address.replace("127.0.0.1", "localhost") for site in (mirror.source, mirror.target))
+    with Commands(mirror.log, ["--from", source, "--to", target]).running():
+        for site, peer in (mirror.source, target), (mirror.target, source):
+            wait_for("the address", lambda site=site, peer=peer: site.record()["peer"]["endpoints"] == peer)
+
+
+def test_a_former_primary_that_returns_late_does_not_end_the_next_mirror(mirror, tmp_path):
+    source, target = mirror.source, mirror.target
+    with mirror.following():
+        pass
+    source.kill()
+    mirror.only(target)("promote")
+    with ExitStack() as stack:
+        onward = Mirror(target, Site(stack, tmp_path, "c"))
+        assert "lost writes cannot be exported" in onward.error("start")
+        mirror.only(target)("stop")
+        onward("start")
+        source.restart()
+        for commands in mirror, mirror.reversed():
+            assert commands("status")["summary"].endswith(f"`basalt mirror stop --to {source.pd_address}`")

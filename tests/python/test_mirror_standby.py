@@ -131,6 +131,7 @@ def test_a_standby_stays_one_when_its_pd_is_rebuilt(mirror):
     shutil.rmtree(target.root / "pd")
     target.start_pd()
     target.ctl("recover-pd", "--data-dir", str(target.root / "node"), "--apply")
+    assert "start its nodes, which restore it" in mirror("status")["summary"]
     target.start_node().ready()
     target.reconnect()
     assert refuses_writes(target)

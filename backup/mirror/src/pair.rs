@@ -117,12 +117,37 @@ impl<'a> Pair<'a> {
             State::Absent => {
                 format!("{} and {} have no mirror; create one with `basalt mirror start`", self.sides[0], self.sides[1])
             }
+            State::Foreign(side)
+                if self.records[1 - side].is_primary()
+                    && self.records[1 - side].peer.cluster_id == self.sides[side].pd.cluster_id() =>
+            {
+                let ((own, other), peer) = (named(side), &self.records[side].peer.endpoints);
+                format!(
+                    "{other} is a former primary of {own}, which is now in a mirror with {peer}; keep clients away from \
+                     {other}, back up what it has, and end its role with `basalt mirror stop --to {other}`"
+                )
+            }
             State::Foreign(side) => {
                 let (own, peer) = (self.sides[side], &self.records[side].peer.endpoints);
                 let which =
                     if *peer == self.sides[1 - side].to_string() { "the one that was earlier at" } else { "at" };
+                let cost = if awaits_former_primary(&self.records[side]) {
+                    ", after which that cluster's lost writes cannot be exported"
+                } else {
+                    ""
+                };
                 format!(
-                    "{own} is in a mirror with another cluster, {which} {peer}; end that with `basalt mirror stop --to {own}`"
+                    "{own} is in a mirror with another cluster, {which} {peer}; end that with \
+                     `basalt mirror stop --to {own}`{cost}"
+                )
+            }
+            // A start gives the second cluster its record before the first leaves `Rewinding`, and a stop keeps both.
+            State::OneSided(side)
+                if self.records[side].role != MirrorRole::Rewinding && self.records[1 - side].generation == 0 =>
+            {
+                format!(
+                    "the PD of {} has lost its role in the mirror, as after a rebuild; start its nodes, which restore it",
+                    self.sides[1 - side]
                 )
             }
             State::OneSided(side) if self.records[side].role != MirrorRole::Rewinding => {
@@ -185,6 +210,11 @@ impl<'a> Pair<'a> {
             "{first} has API {one}, and {second} has {other}; both need the same storage.api-version and storage.enable-ttl"
         )))
     }
+}
+
+/// Returns whether the cluster was promoted, and its former primary has not followed it since.
+fn awaits_former_primary(record: &MirrorRecord) -> bool {
+    record.is_primary() && record.next_role == MirrorRole::Primary && record.frontier == record.promoted_at
 }
 
 #[cfg(test)]

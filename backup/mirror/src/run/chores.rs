@@ -61,6 +61,7 @@ pub(super) async fn hold_gc(session: &Session<'_>) -> Result<Infallible> {
             checkpoint: *checkpoint,
             obstacle: obstacle.clone(),
             is_peer_in_trial: false,
+            peer: target.as_peer(),
             ..primary
         };
         // A switch needs the record for itself.

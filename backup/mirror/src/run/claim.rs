@@ -12,7 +12,14 @@ pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 const EXPIRY: Duration = Duration::from_secs(3);
 
 /// Starts a generation for the process `runner`. Returns `None` if another process is alive.
-pub(super) async fn claim(standby: &Side, seen: &MirrorRecord, runner: u64) -> Result<Option<MirrorRecord>> {
+///
+/// It also records the present addresses of the primary, which a promotion tries.
+pub(super) async fn claim(
+    primary: &Side,
+    standby: &Side,
+    seen: &MirrorRecord,
+    runner: u64,
+) -> Result<Option<MirrorRecord>> {
     let (started, mut current) = (executor::now(), seen.clone());
     while ![0, runner].contains(&seen.runner) && executor::now().since(started) < EXPIRY {
         executor::sleep(HEARTBEAT_INTERVAL).await;
@@ -23,5 +30,10 @@ pub(super) async fn claim(standby: &Side, seen: &MirrorRecord, runner: u64) -> R
             return Ok(None);
         }
     }
-    standby.update(&current, |record| MirrorRecord { runner, ..record.with_role(MirrorRole::Standby) }).await.map(Some)
+    let change = |record: MirrorRecord| MirrorRecord {
+        runner,
+        peer: primary.as_peer(),
+        ..record.with_role(MirrorRole::Standby)
+    };
+    standby.update(&current, change).await.map(Some)
 }

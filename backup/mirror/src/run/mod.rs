@@ -114,13 +114,21 @@ impl Runner<'_> {
                 let (primary, seen) = of(1 - side);
                 primary.update(seen, |record| MirrorRecord { is_peer_in_trial: true, ..record }).await?;
             }
+            State::Diverged(_) => {
+                // Each cluster's health report shows its obstacle.
+                let obstacle = chores::shorten(pair.describe());
+                for (side, seen) in [of(0), of(1)].into_iter().filter(|(_, seen)| seen.obstacle != obstacle) {
+                    side.update(seen, |record| MirrorRecord { obstacle: obstacle.clone(), ..record }).await?;
+                }
+                return Ok(Step::Waiting(pair.describe()));
+            }
             _ => return Ok(Step::Waiting(pair.describe())),
         }
         Ok(Step::Done)
     }
 
     async fn mirror(&self, primary: (&Side, &MirrorRecord), (target, seen): (&Side, &MirrorRecord)) -> Result<Step> {
-        let Some(claimed) = claim::claim(target, seen, self.id).await? else {
+        let Some(claimed) = claim::claim(primary.0, target, seen, self.id).await? else {
             return Ok(Step::Waiting(
                 "another process runs this mirror; this one takes over when that one ends".into(),
             ));
