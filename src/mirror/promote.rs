@@ -93,7 +93,13 @@ async fn probe(mut from: Address, standby: &Side, record: &MirrorRecord) -> Resu
                 Ok(pair) if matches!(pair.state, State::Opening(1) | State::Diverged(1)) => {
                     bail!("{}", pair.describe())
                 }
-                Ok(pair) if !is_decided && pair.records[0].is_primary() => return Ok(Probe::Alive),
+                Ok(pair) if pair.newer_standby() == Some(0) => bail!("{}", pair.describe()),
+                // A rebuilt PD has no record until a node restores it.
+                Ok(Pair { records: [other, _], .. })
+                    if !is_decided && (other.is_primary() || other.generation == 0) =>
+                {
+                    return Ok(Probe::Alive);
+                }
                 Ok(_) => return Ok(Probe::Harmless),
                 Err(_) => silent.extend(endpoints),
             },

@@ -1,6 +1,7 @@
 """The primary is lost, the standby is promoted, and the former primary returns."""
 
 import json
+import shutil
 import socket
 from contextlib import ExitStack, suppress
 
@@ -152,6 +153,17 @@ def test_a_primary_that_listens_in_silence_is_replaced_only_by_force(mirror):
         assert "accepts connections, but has not told its role" in mirror.only(mirror.target).error("promote")
     assert refuses_writes(mirror.target)
     assert f"does not respond at {mirror.source.pd_address}" in mirror.only(mirror.target)("promote")["messages"]
+
+
+def test_a_primary_whose_pd_is_being_rebuilt_is_replaced_only_by_force(mirror):
+    source = mirror.source
+    with mirror.following():
+        pass
+    source.kill()
+    shutil.rmtree(source.root / "pd")
+    source.start_pd()
+    source.ctl("recover-pd", "--data-dir", str(source.root / "node"), "--apply")
+    assert "still responds" in mirror.error("promote")
 
 
 def test_run_records_the_present_addresses(mirror):

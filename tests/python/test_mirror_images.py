@@ -51,3 +51,23 @@ def test_a_former_primary_gets_the_commits_that_its_copy_lacks(mirror, command):
         back.catch_up()
         assert read(source, b"k") == {b"k1": b"1"}
     assert "may lack earlier commits" in messages
+
+
+def test_only_the_newer_of_two_standbys_is_promoted(mirror):
+    source, target = mirror.source, mirror.target
+    with mirror.following():
+        target.save_image()
+        write(source, {b"k1": b"1"})
+        mirror.catch_up()
+        mirror("switch")
+        write(target, {b"k2": b"1"})
+        mirror.reversed().catch_up()
+    target.restore_image()
+    target.restart()
+    assert f"promote --to {source.pd_address}" in mirror.error("promote", "--force")
+
+    mirror.reversed()("promote")
+    mirror("rewind")
+    with mirror.running():
+        mirror.catch_up()
+        assert read(target, b"k") == {b"k1": b"1", b"k2": b"1"}

@@ -137,7 +137,7 @@ impl<'a> Pair<'a> {
                     ""
                 };
                 format!(
-                    "{own} is in a mirror with another cluster, {which} {peer}; end that with \
+                    "{own} is in a mirror with another cluster, {which} {peer}; check the addresses, or end that with \
                      `basalt mirror stop --to {own}`{cost}"
                 )
             }
@@ -190,8 +190,22 @@ impl<'a> Pair<'a> {
                      `basalt mirror rewind --from {other} --to {own}`"
                 )
             }
-            State::Headless => "neither cluster is the primary; choose one with `basalt mirror promote`".into(),
+            State::Headless => match self.newer_standby().map(named) {
+                Some((own, other)) => format!(
+                    "neither cluster is the primary, and {other} has lost the time in which it was; run \
+                     `basalt mirror promote --to {own}`"
+                ),
+                None => "neither cluster is the primary; choose one with `basalt mirror promote`".into(),
+            },
         }
+    }
+
+    /// Returns the standby that has followed a cluster which no longer knows that it was the primary.
+    pub fn newer_standby(&self) -> Option<usize> {
+        let is_newer = |own: &MirrorRecord, other: &MirrorRecord| {
+            own.role == MirrorRole::Standby && other.role == MirrorRole::Standby && own.epoch > other.epoch
+        };
+        (0..2).find(|side| self.state == State::Headless && is_newer(&self.records[*side], &self.records[1 - side]))
     }
 
     /// Returns the error of a command that does not apply in this state.
