@@ -6,7 +6,8 @@
 //!
 //! Both rules only delay elections, which is always safe.
 //!
-//! A learner never campaigns, and remembers its leader. Its calls, probes and requests for a fence back off too.
+//! A learner never campaigns, and remembers its leader. Its calls, probes, repeated ReadIndex requests and requests for a
+//! fence back off too.
 //! If it has missed an election, it calls a follower, which treats those calls like pre-votes.
 
 use base::{Instant, StoreId};
@@ -102,7 +103,7 @@ impl PeerState {
         true
     }
 
-    /// Returns the ticks by which the next campaign, call or probe is delayed.
+    /// Returns the ticks by which the next campaign, call, probe or repetition of a request is delayed.
     pub(crate) fn backoff_ticks(&self, ctx: &ShardContext) -> u32 {
         let timeout = ctx.config.raft.election_ticks;
         (self.hibernation.cut_off.silent_ticks.saturating_sub(PROMPT_TIMEOUTS * timeout) / 2)

@@ -307,7 +307,7 @@ impl PeerState {
             self.lease.start.set(Some(executor::clocks()));
         }
         let now = executor::now();
-        let interval = RESEND_TICKS * ctx.config.tick + 2 * self.replication.round_trip;
+        let interval = (RESEND_TICKS + self.backoff_ticks(ctx)) * ctx.config.tick + 2 * self.replication.round_trip;
         let is_follower = !self.is_leader();
         if let Some(request) = self.lease.reads.pending.as_mut()
             && is_follower

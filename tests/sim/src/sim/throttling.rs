@@ -169,16 +169,8 @@ impl Cluster {
         assert!(is_merged(), "seed {}: the merge was not prepared", self.seed);
     }
 
-    /// A learner applies PrepareMerge, but is cut from the target's leader and so misses CommitMerge. If it
-    /// `misses_election`, it does not know that leader either. Returns the messages of 90 election timeouts.
-    ///
-    /// # Panics
-    /// If the learner does not catch up once the link is back.
-    pub fn cut_learner_from_merge(mut self, misses_election: bool) -> u64 {
+    fn start_hibernating_with_learner(&mut self) {
         self.replicas = 3;
-        for shard in self.nodes.iter_mut().map(|node| &mut node.config.shard) {
-            (shard.merges, shard.merge_timeout) = (true, SETTLE);
-        }
         self.start_hibernating();
         self.add_learner_rule();
         self.run_until_ok(RECOVERY_LIMIT, |views| match views.iter().all(|view| view.region_of(b"").is_some()) {
@@ -186,6 +178,49 @@ impl Cluster {
             false => Err("a node has no peer".into()),
         });
         self.run_for(SETTLE);
+    }
+
+    /// A learner that is cut from its leader gets a replica read every 2 s. Returns the messages during `reads` of them.
+    ///
+    /// # Panics
+    /// If one succeeds, or the learner serves none once the link is back.
+    pub fn read_from_cut_learner(mut self, reads: u32) -> u64 {
+        self.start_hibernating_with_learner();
+        let peers = self.region_of(b"").peers;
+        let index = peers.iter().position(|peer| peer.role() == PeerRole::Learner).expect("a learner");
+        let learner = (0..self.nodes.len()).find(|node| self.serving_store_of(*node) == peers[index].store_id);
+        let (learner, leader) = (learner.expect("its node"), self.leader_node(&Bytes::new()).expect("a leader"));
+        let is_served = || {
+            let read = async move {
+                let (client, next) = (Client::new(PD_ENDPOINTS), executor::now() + Duration::from_secs(2));
+                let result = client.read_once(&Bytes::from("key"), Some(index), true).await;
+                executor::sleep_until(next).await;
+                matches!(result, CallResult::Done(_))
+            };
+            self.block_on(RECOVERY_LIMIT, read)
+        };
+        self.assert_hibernates();
+        self.sim.partition(self.nodes[leader].sim, self.nodes[learner].sim);
+        self.run_for(2 * SETTLE + 60 * self.election_timeout());
+        let before = self.shard_metric("raft_sent_total");
+        assert!((0..reads).all(|_| !is_served()), "seed {}: a read without the leader", self.seed);
+        let sent = self.shard_metric("raft_sent_total") - before;
+        self.sim.heal_all();
+        self.run_for(SETTLE);
+        assert!(is_served(), "seed {}: no read with the leader", self.seed);
+        sent
+    }
+
+    /// A learner applies PrepareMerge, but is cut from the target's leader and so misses CommitMerge. If it
+    /// `misses_election`, it does not know that leader either. Returns the messages of 90 election timeouts.
+    ///
+    /// # Panics
+    /// If the learner does not catch up once the link is back.
+    pub fn cut_learner_from_merge(mut self, misses_election: bool) -> u64 {
+        for shard in self.nodes.iter_mut().map(|node| &mut node.config.shard) {
+            (shard.merges, shard.merge_timeout) = (true, SETTLE);
+        }
+        self.start_hibernating_with_learner();
         self.split_at(b"m", RECOVERY_LIMIT);
         let (source, target) = (self.region_of(b""), self.region_of(b"z"));
         let nodes_with = |role| {

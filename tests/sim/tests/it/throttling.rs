@@ -84,3 +84,12 @@ fn a_learner_that_is_cut_from_a_merge_backs_off() {
         assert!(sent <= 100, "seed {seed}, misses_election {misses_election}: {sent} messages");
     }
 }
+
+#[test]
+fn a_cut_learner_does_not_repeat_its_read_index_requests() {
+    for seed in 0..2 {
+        // Each read has one request. Each of about eight rounds has three probes and a call.
+        let sent = cluster(seed, 4, None).read_from_cut_learner(20);
+        assert!(sent <= 60, "seed {seed}: {sent} messages");
+    }
+}
