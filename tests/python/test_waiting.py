@@ -27,6 +27,7 @@ from client.calls import (
 from client.cluster import without_costs
 from client.codec import fingerprint
 from client.patience import wait_for
+from client.process import stopped
 from client.protos import deadlock, kv
 from client.waits import PATIENT, TooSlow, again_if_slow, until_it_waits, waiting, waits
 
@@ -234,6 +235,24 @@ def test_three_that_wait_for_each_other_are_told_in_the_order_of_the_circle(clie
     chain = [(entry.txn, entry.wait_for_txn, entry.key) for entry in one_error(refused).deadlock.wait_chain]
     assert chain == [(10, 11, b), (11, 12, c), (12, 10, a)]
     assert len(answers) == 2
+
+
+@again_if_slow
+def test_a_stalled_node_takes_no_finished_wait_for_a_deadlock(client, key):
+    # The stall must begin within the 20 ms after the release in which the second waiter still waits for 10.
+    for attempt in range(10):
+        released, held = (key + b"%d/%s" % (attempt, name) for name in (b"released", b"held"))
+        hold(client, 10, released)
+        hold(client, 12, held)
+        calls = [client.begin(pessimistic_lock(start, start, released, **PATIENT)) for start in (11, 12)]
+        for call, start in zip(calls, (11, 12)):
+            until_it_waits(client.store, call, start)
+        assert is_empty(client.ask(pessimistic_rollback(10, 10, released)))
+        calls.append(client.begin(pessimistic_lock(10, 10, held, wait_timeout=300)))
+        time.sleep(0.005)
+        with stopped(client.store.pid):
+            time.sleep(0.1)
+        assert not any(error.HasField("deadlock") for call in calls for error in call.result().errors)
 
 
 @pytest.mark.parametrize("removal", [kv.DeleteRangeRequest, kv.UnsafeDestroyRangeRequest])

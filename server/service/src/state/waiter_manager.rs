@@ -28,9 +28,10 @@ use shard::{CoordinatorMessage, CoreHost, ReplyReceiver, reply};
 
 /// Maximum number of waiting requests per core.
 const WAITERS_MAX: usize = 10_000;
-/// The delay before a cycle is checked again. Within this time after a lock's release, the key's other waiters have
-/// been woken or have reported the new holder, so the detector no longer has their finished waits.
-const CONFIRM_DELAY: Duration = Duration::from_millis(50);
+/// The delay before a cycle is checked again, in steps. Within this time after a lock's release, the key's other waiters
+/// have been woken or have reported the new holder, so the detector no longer has their finished waits. A stall of the
+/// core holds up those waiters too, and must not use up the delay: it ends only one step.
+const CONFIRM_STEPS: [Duration; 5] = [Duration::from_millis(10); 5];
 
 #[derive(smart_default::SmartDefault)]
 pub(crate) struct WaiterManager {
@@ -238,7 +239,9 @@ impl Edge {
             if self.is_confirmed {
                 return cycle;
             }
-            executor::sleep(CONFIRM_DELAY).await;
+            for step in CONFIRM_STEPS {
+                executor::sleep(step).await;
+            }
             self.is_confirmed = true;
             self.report_again();
         }
