@@ -3,6 +3,7 @@
 
 mod leftovers;
 mod messages;
+mod ports;
 mod replicas;
 mod size;
 
@@ -109,6 +110,7 @@ async fn start(args: &DevArgs, size: &Size, config: &Config, children: &mut Vec<
     }
     let mut nodes = Vec::new();
     let count = size.nodes.len();
+    let reserved = if count > 0 { ports::reserve_registered(&pd_address, config).await } else { Vec::new() };
     for &number in &size.nodes {
         let mut command = node_command(args, size, &binary, &data_dir, number, &pd_address);
         if args.cores.is_none() {
@@ -135,6 +137,7 @@ async fn start(args: &DevArgs, size: &Size, config: &Config, children: &mut Vec<
         }
         nodes.push(launch(format!("node {number}"), command, count > 1, children).await?);
     }
+    drop(reserved);
     if count > 0 {
         replicas::warn_of_lost_stores(&pd_address, config, &nodes, &size.stored_stores).await;
     }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use basalt::config::Config;
 use bytes::Bytes;
 use pd_client::PdClient;
-use proto::metapb::{PeerRole, Region, StoreState};
+use proto::metapb::{PeerRole, Region, Store, StoreState};
 
 /// The default of PD's `max-replicas`.
 pub(super) const VOTERS: usize = 3;
@@ -30,8 +30,7 @@ pub(super) async fn warn_of_lost_stores(
     started: &[serde_json::Value],
     stored: &BTreeSet<u64>,
 ) {
-    let stores = async { anyhow::Ok(connect(pd_addresses, config).await?.stores().await?) };
-    let stores = executor::timeout(TIMEOUT, stores).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    let stores = stores(pd_addresses, config).await;
     let stores = stores.inspect_err(|error| tracing::warn!(%error, "failed to list the stores"));
     for store in stores.unwrap_or_default().iter().filter(|store| store.state() == StoreState::Up) {
         if !stored.contains(&store.id) && started.iter().all(|node| node["store_id"] != store.id) {
@@ -42,6 +41,11 @@ pub(super) async fn warn_of_lost_stores(
             );
         }
     }
+}
+
+pub(super) async fn stores(pd_addresses: &str, config: &Config) -> Result<Vec<Store>> {
+    let stores = async { anyhow::Ok(connect(pd_addresses, config).await?.stores().await?) };
+    executor::timeout(TIMEOUT, stores).await?
 }
 
 async fn connect(pd_addresses: &str, config: &Config) -> Result<PdClient> {

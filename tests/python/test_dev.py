@@ -58,8 +58,8 @@ def test_only_a_new_cluster_gets_the_low_space_ratio_of_a_shared_disk(tmp_path):
 
 
 @contextmanager
-def started(folder, *flags, **streams):
-    command = [binary(), "dev", "--die-with-parent", "--allow-buffered", "--data-dir", folder, *flags]
+def started(folder, *flags, prefix=(), **streams):
+    command = [*prefix, binary(), "dev", "--die-with-parent", "--allow-buffered", "--data-dir", folder, *flags]
     with subprocess.Popen(command, **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | streams) as process:
         try:
             yield process
@@ -90,6 +90,29 @@ def test_a_node_that_is_only_left_out_is_not_called_lost(tmp_path):
             pass
     log = (tmp_path / "log").read_text()
     assert "--nodes starts 1 of 2" in log and "store delete" not in log
+
+
+def test_a_node_gets_no_port_that_pd_has_for_another_store(tmp_path):
+    unshare = ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else [])]
+    if not shutil.which("ip") or subprocess.run([*unshare, "true"], check=False).returncode:
+        pytest.skip("network namespaces are not available")
+
+    def ports(reserved):
+        script = 'ip link set lo up && echo "$0" >/proc/sys/net/ipv4/ip_local_reserved_ports && exec "$@"'
+        with (tmp_path / "log").open("ab") as log:
+            prefix = [*unshare, "sh", "-c", script, reserved]
+            with started(tmp_path / "data", "--pd-port=2379", "--nodes=3", prefix=prefix, stderr=log) as process:
+                line = process.stdout.readline()
+                assert line, "the cluster failed to start"
+                process.terminate()
+                assert process.wait(60) == 0
+        return [int(node["address"].rpartition(":")[2]) for node in json.loads(line)["ready"]["nodes"]]
+
+    # A new namespace has the ports 32768 to 60999, and a listener gets one of the lower half if any is free.
+    before = ports("")
+    edges = [32767, *sorted(before[1:]), 46885]
+    others = [f"{low + 1}-{high - 1}" for low, high in zip(edges, edges[1:]) if high - low > 1]
+    assert set(ports(",".join(others))).isdisjoint(before)
 
 
 def test_a_second_cluster_is_told_which_flag_it_needs(tmp_path):
