@@ -124,6 +124,17 @@ def test_an_interrupted_trial_does_not_become_a_promotion(mirror):
     assert mirror("status")["state"] == "trial"
 
 
+def test_a_cluster_that_is_rewinding_with_keys_to_copy_is_not_promoted(mirror):
+    with mirror.following():
+        pass
+    record = mirror.target.record()
+    record.update(role="rewinding", next_role="standby", pending=[["", ""]], generation=record["generation"] + 1)
+    mirror.target.etcd_put(RECORD_KEY, json.dumps({"format": 1, "record": record}).encode())
+    mirror.source.kill()
+    assert "has no complete copy" in mirror.only(mirror.target).error("promote", "--force")
+    assert mirror.target.record()["next_role"] == "standby"
+
+
 def test_a_switch_with_swapped_addresses_fails(mirror):
     with mirror.following():
         assert "has always been the primary" in mirror.reversed().error("switch")
@@ -189,3 +200,13 @@ def test_a_former_primary_that_returns_late_does_not_end_the_next_mirror(mirror,
         source.restart()
         for commands in mirror, mirror.reversed():
             assert commands("status")["summary"].endswith(f"`basalt mirror stop --to {source.pd_address}`")
+
+
+def test_a_primary_whose_standby_has_joined_another_mirror_is_not_called_former(mirror, tmp_path):
+    with mirror.following():
+        pass
+    mirror.only(mirror.target)("stop")
+    with ExitStack() as stack:
+        Mirror(mirror.target, Site(stack, tmp_path, "c"))("start")
+        summary = mirror("status")["summary"]
+    assert summary.startswith(f"{mirror.source.pd_address} still takes {mirror.target.pd_address} for its standby")

@@ -1,8 +1,11 @@
 """A whole cluster returns from an older copy of its disks."""
 
 import pytest
-from client.backups import read, write
+from client.backups import raw_read, read, write
+from client.mirrors import two_sites
 from client.patience import wait_for
+from client.protos import kv, sst
+from test_import import ingest, new_file, stage
 
 
 def tell_primary(mirror):
@@ -25,6 +28,25 @@ def test_a_running_mirror_notices_that_its_standby_has_gone_back(mirror):
         mirror.catch_up()
         assert read(target, b"k") == {b"k1": b"1", b"k2": b"1"}
     assert "has lost progress, so all data is compared again" in mirror.log.read_text()
+
+
+def test_a_standby_that_has_gone_back_gets_an_import_again(tmp_path):
+    key = b"r\0\0\0imported"
+    with two_sites(tmp_path, kv.V2) as mirror, mirror.following():
+        source, target = mirror.source, mirror.target
+        # The feed does not have an import, and one with an old timestamp is in no later scan of changes either.
+        old = source.timestamps(1)
+        mirror.catch_up()
+        target.save_image()
+        client = source.client(key)
+        meta = new_file(client)
+        stage(source.stores, meta, sst.RawWriteBatch(pairs=[sst.Pair(key=key, value=b"v")], ts=old))
+        assert ingest(client, meta).result() == sst.IngestResponse()
+        tell_primary(mirror)
+        target.restore_image()
+        target.restart()
+        mirror.catch_up()
+        assert raw_read(target, [key]) == {key: b"v"}
 
 
 @pytest.mark.parametrize("command", ["switch", "promote"])

@@ -123,8 +123,9 @@ impl<'a> Pair<'a> {
             {
                 let ((own, other), peer) = (named(side), &self.records[side].peer.endpoints);
                 format!(
-                    "{other} is a former primary of {own}, which is now in a mirror with {peer}; keep clients away from \
-                     {other}, back up what it has, and end its role with `basalt mirror stop --to {other}`"
+                    "{other} still takes {own} for its standby, but that is now in a mirror with {peer}; if {own} has \
+                     replaced it as the primary, keep clients away from {other}, and back up what it has; end its role \
+                     with `basalt mirror stop --to {other}`"
                 )
             }
             State::Foreign(side) => {
