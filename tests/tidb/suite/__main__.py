@@ -17,6 +17,8 @@ from .catalog import QUICK, Test, all_tests, explain, root
 from .records import Records
 from .worker import Worker
 
+DIFF_LINES_SHOWN = 30
+
 
 def part(text: str) -> slice:
     match = re.fullmatch(r"(\d+)/(\d+)", text)
@@ -65,6 +67,9 @@ def summarize(tests: list[Test], records: Records) -> list[str]:
     reasons = {name: explain(name, records.diff_path(name).read_text()) for name in failed}
     for name, reason in reasons.items():
         print(f"{name}: {reason or 'UNEXPLAINED'}; see {records.diff_path(name)}")
+        if not reason:
+            # CI keeps only what is printed.
+            print(*records.diff_path(name).read_text().splitlines()[:DIFF_LINES_SHOWN], sep="\n")
     print(
         f"suite: {len(done) - len(failed)} of {len(done)} tests match, and {len(tests) - len(done)} have not run;"
         f" {sum(record.statements for record in done)} statements sent,"

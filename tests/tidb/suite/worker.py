@@ -19,6 +19,14 @@ from .player import Player, transcript
 from .records import Record, Records
 
 
+def avoid_ingest_on_full_disk(cluster: Cluster, session: Session) -> None:
+    """TiDB refuses to sort a new index on a disk with under a tenth free. The margin is for other programs."""
+    usage = shutil.disk_usage(cluster.directory)
+    if usage.free < 0.15 * usage.total:
+        print("SKIPPED: TiDB's ingest of new indexes, since the disk is nearly full; it builds them in transactions")
+        session.execute("set global tidb_enable_dist_task = off, global tidb_ddl_enable_fast_reorg = off")
+
+
 class Baseline:
     """The databases, accounts and global variables of a new cluster, which a test must not change for the next."""
 
@@ -80,6 +88,7 @@ class Worker(threading.Thread):
     def _run_on(self, cluster: Cluster, first: Test) -> Test | None:
         """Runs tests while the cluster suits them. Returns the first that needs a new one."""
         with cluster.session() as session:
+            avoid_ingest_on_full_disk(cluster, session)
             baseline = Baseline(session)
         test = first
         while True:
