@@ -30,7 +30,7 @@ pub(super) async fn warn_of_lost_stores(
     started: &[serde_json::Value],
     stored: &BTreeSet<u64>,
 ) {
-    let stores = stores(pd_addresses, config).await;
+    let stores = stores(pd_addresses, config, TIMEOUT).await;
     let stores = stores.inspect_err(|error| tracing::warn!(%error, "failed to list the stores"));
     for store in stores.unwrap_or_default().iter().filter(|store| store.state() == StoreState::Up) {
         if !stored.contains(&store.id) && started.iter().all(|node| node["store_id"] != store.id) {
@@ -43,9 +43,9 @@ pub(super) async fn warn_of_lost_stores(
     }
 }
 
-pub(super) async fn stores(pd_addresses: &str, config: &Config) -> Result<Vec<Store>> {
+pub(super) async fn stores(pd_addresses: &str, config: &Config, timeout: Duration) -> Result<Vec<Store>> {
     let stores = async { anyhow::Ok(connect(pd_addresses, config).await?.stores().await?) };
-    executor::timeout(TIMEOUT, stores).await?
+    executor::timeout(timeout, stores).await?
 }
 
 async fn connect(pd_addresses: &str, config: &Config) -> Result<PdClient> {
