@@ -40,6 +40,10 @@ pub(super) async fn run(addresses: &[Address; 2]) -> Result<Report> {
     };
     let clusters: Vec<_> = sides.iter().zip(&records).collect();
     let mut json = json!({ "state": state, "summary": summary, "clusters": clusters.iter().map(cluster_json).collect::<Vec<_>>() });
+    // The roles and the progress of a mirror with a third cluster would look like those of these two.
+    if state == Some(name_of(State::Foreign(0))) {
+        return Ok(Report::new(summary, json));
+    }
     let mut rows: Vec<_> = clusters.iter().map(|(side, record)| (record.role.to_string(), describe(side))).collect();
     // A primary has only a recent copy of the progress.
     let in_mirror = clusters.iter().filter(|(_, record)| record.role != MirrorRole::Independent);

@@ -208,5 +208,6 @@ def test_a_primary_whose_standby_has_joined_another_mirror_is_not_called_former(
     mirror.only(mirror.target)("stop")
     with ExitStack() as stack:
         Mirror(mirror.target, Site(stack, tmp_path, "c"))("start")
-        summary = mirror("status")["summary"]
-    assert summary.startswith(f"{mirror.source.pd_address} still takes {mirror.target.pd_address} for its standby")
+        status = mirror("status")
+    assert status["summary"].startswith(f"{mirror.source.pd_address} still takes {mirror.target.pd_address} for its")
+    assert status["state"] == "foreign" and status.keys().isdisjoint(["frontier", "lag_seconds", "running"])
