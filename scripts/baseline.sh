@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# baseline.sh [COMMIT]: builds a commit, by default release 0.3.0, into the cache once, and prints the binary's path.
+# baseline.sh [COMMIT]: builds a commit, by default release 0.4.0, into the cache once, and prints the binary's path.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-commit=$(git rev-parse --short=8 "${1:-76bcde4d}^{commit}")
-directory=$BASALT_CACHE/baseline-$commit
+commit=$(git rev-parse --short=8 "${1:-66a33077}^{commit}")
+# Only builds by the same compilers are comparable.
+directory=$BASALT_CACHE/baseline-$commit-$({ rustc --version && ${CXX:-c++} --version; } | cksum | cut -d' ' -f1)
 exec 9>"$directory.lock"
 flock 9
 if [ ! -x "$directory/basalt" ]; then
