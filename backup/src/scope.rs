@@ -102,6 +102,8 @@ impl Scope {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -119,6 +121,6 @@ mod tests {
             assert_eq!(selection.range(mode, api, keyspace).expect("a valid range"), expected);
         }
         let reversed = Selection { keyspace: None, start: "b".into(), end: "a".into() };
-        assert!(matches!(reversed.range(Mode::Txn, ApiVersion::V1, None), Err(Error::Invalid(_))));
+        assert_matches!(reversed.range(Mode::Txn, ApiVersion::V1, None), Err(Error::Invalid(_)));
     }
 }

@@ -56,7 +56,7 @@ impl TokenBucket {
         }
         let cost = nanos(bytes, rate);
         let after = |full_at: u64| full_at.max(now.0).saturating_add(cost);
-        let before = self.full_at.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(after(full_at)));
+        let before = self.full_at.try_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(after(full_at)));
         // The update cannot fail, because the closure always returns `Some`.
         let before = before.unwrap_or_else(|before| before);
         Duration::from_nanos(after(before).saturating_sub(now.0.saturating_add(depth)))

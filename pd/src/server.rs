@@ -15,6 +15,7 @@ use net::{Health, NetMetrics, Router, Server, Serving};
 use pd_core::raft::{MemberRecord, MemberRole, Membership, Node, NodeConfig, PersistentState, Stage};
 use pd_core::state::State;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
@@ -190,7 +191,7 @@ pub async fn run(config: PdConfig) -> Result<(), PdError> {
 
 async fn accept(listener: TcpListener, server: Server) {
     // Cancelling this task cancels the connections too.
-    let mut connections = scopeguard::guard(Vec::<Task<()>>::new(), |tasks| tasks.into_iter().for_each(Task::cancel));
+    let mut connections = DropGuard::new(Vec::<Task<()>>::new(), |tasks| tasks.into_iter().for_each(Task::cancel));
     let mut prune_at = 0;
     loop {
         match listener.accept().await {

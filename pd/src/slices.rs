@@ -3,6 +3,7 @@
 use base::Instant;
 use bytes::Bytes;
 use executor::{Class, IoKind, Task};
+use std::mem::DropGuard;
 use std::time::Duration;
 
 const SLICE_DURATION: Duration = Duration::from_micros(40);
@@ -43,7 +44,7 @@ pub(crate) async fn visit_all<T>(items: impl IntoIterator<Item = T>, mut visit: 
 
 /// Runs `work` in a task of `class`, which ends if the future is dropped.
 pub(crate) async fn run_in<T: 'static>(class: Class, work: impl Future<Output = T> + 'static) -> T {
-    let mut task = scopeguard::guard(executor::spawn_local(class, work), Task::cancel);
+    let mut task = DropGuard::new(executor::spawn_local(class, work), Task::cancel);
     (&mut *task).await
 }
 
@@ -72,7 +73,7 @@ mod tests {
     fn work_ends_with_its_caller() {
         executor::run_one(executor::IoChoice::Epoll, async || {
             let dropped = Rc::new(executor::Notify::new());
-            let guard = scopeguard::guard(Rc::clone(&dropped), |dropped| dropped.notify());
+            let guard = DropGuard::new(Rc::clone(&dropped), |dropped| dropped.notify());
             let work = std::future::pending().map(move |()| drop(guard));
             assert_eq!(run_in(Class::Scan, work).now_or_never(), None);
             executor::timeout(Duration::from_secs(60), dropped.notified()).await.expect("the work is dropped");

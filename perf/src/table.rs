@@ -53,7 +53,7 @@ impl Table {
     pub(crate) fn render(&self) -> String {
         let (rows, is_text) = self.rows();
         let mut table = comfy_table::Table::new();
-        table.load_preset(presets::NOTHING).add_rows(rows.iter().cloned());
+        table.load_style(presets::NOTHING).add_rows(rows.iter().cloned());
         for (index, column) in table.column_iter_mut().enumerate() {
             column.set_padding((0, 2));
             column.set_cell_alignment(if is_text(index) { CellAlignment::Left } else { CellAlignment::Right });

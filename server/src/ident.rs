@@ -338,6 +338,8 @@ async fn check_data_dir(ident: &NodeIdent, config: &NodeConfig, pd: &PdClient) -
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn registered(start_timestamp: u64) -> metapb::Store {
@@ -406,7 +408,7 @@ mod tests {
         let stored = NodeIdent::parse(text.as_bytes()).expect("valid");
         assert_eq!((stored.level(), stored.is_encrypted()), (Level::V0_4, true));
         assert_eq!(stored.mark(ShardId(0)), ShardMark { engine: 5, log: 9 });
-        assert!(matches!(NodeIdent::parse(text.replace(":3", ":99").as_bytes()), Err(IdentError::Newer(_))));
+        assert_matches!(NodeIdent::parse(text.replace(":3", ":99").as_bytes()), Err(IdentError::Newer(_)));
     }
 
     #[test]

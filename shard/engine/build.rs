@@ -28,7 +28,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let rocksdb = Path::new(&std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?).join("rocksdb");
     cc::Build::new()
         .cpp(true)
-        .std("c++20")
+        .std("c++23")
         .define("NDEBUG", None)
         // A RocksDB that is compiled from source has no type information to link against.
         .flag("-fno-rtti")

@@ -137,7 +137,7 @@ fn table(paths: &[PathBuf]) -> String {
         Err(_) => vec![path.display().to_string(), "(no certificate)".into()],
     };
     let mut table = comfy_table::Table::new();
-    table.load_preset(comfy_table::presets::NOTHING).set_header(["FILE", "NAME", "EXPIRES", "HOSTS"]);
+    table.load_style(comfy_table::presets::NOTHING).set_header(["FILE", "NAME", "EXPIRES", "HOSTS"]);
     table.add_rows(paths.iter().map(|path| row(path))).trim_fmt()
 }
 
@@ -154,7 +154,7 @@ fn host(host: &str) -> Result<String> {
         Err(_) => {
             let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
             let is_label = |label: &str| (1..64).contains(&label.len()) && label.chars().all(is_allowed);
-            let is_name = host.strip_prefix("*.").unwrap_or(host).split('.').all(is_label);
+            let is_name = host.trim_prefix("*.").split('.').all(is_label);
             is_name.then(|| host.into()).context("expected a DNS name or an IP address, without a scheme or port")
         }
     }

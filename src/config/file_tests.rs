@@ -1,5 +1,7 @@
 //! Tests of files as people save and type them, of TiKV's files and flags, and of its data directories.
 
+use std::assert_matches;
+
 use clap::Parser as _;
 
 use super::load::Loader;
@@ -201,7 +203,7 @@ fn a_setting_that_works_differently_has_its_own_warning() {
         ("", "--metrics-addr gateway:9091", "--metrics-addr has no effect"),
     ] {
         let messages = serve(text, flags).expect(expected).1.messages();
-        assert!(matches!(&messages[..], [message] if message.contains(expected)), "{messages:?}");
+        assert_matches!(&messages[..], [message] if message.contains(expected), "{messages:?}");
     }
     let quiet = serve("raft-engine.dir = ''", "--labels $mode=a_b,k8s.io/zone=x-1.y").expect("valid");
     assert_eq!(quiet.1.messages(), Vec::<String>::new());

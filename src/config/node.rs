@@ -129,6 +129,6 @@ fn merge_flags(loader: &mut Loader, args: &ServeArgs) -> Result<()> {
 fn is_valid_label(name: &str, value: &str) -> bool {
     let is_plain = |text: &str| text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./".contains(letter));
     let is_edge = |letter: char| letter.is_ascii_alphanumeric();
-    let name = name.strip_prefix('$').unwrap_or(name);
+    let name = name.trim_prefix('$');
     is_plain(name) && name.starts_with(is_edge) && name.ends_with(is_edge) && is_plain(value)
 }

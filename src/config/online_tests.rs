@@ -1,5 +1,6 @@
 //! Tests of changes at run time: their checks, and which overrides outlast a restart.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -149,7 +150,7 @@ fn an_override_that_conflicts_with_an_edit_ends_alone() {
     let (restarted, warnings) = site.restart(&*live);
     let settings = restarted.settings();
     assert_eq!((settings.shard.region_split_bytes, settings.service.backup.threads), (256 << 20, 3));
-    assert!(matches!(&warnings[..], [warning] if warning.contains("must not be below")), "{warnings:?}");
+    assert_matches!(&warnings[..], [warning] if warning.contains("must not be below"), "{warnings:?}");
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl Retention {
     /// Returns the suffix of a file that has just reached the age limit.
     fn oldest_suffix(&self) -> Option<String> {
         let days = i64::try_from(self.settings.days_max).ok().filter(|days| *days > 0)?;
-        let time = jiff::Zoned::now().checked_sub(jiff::Span::new().try_days(days).ok()?).ok()?;
+        let time = jiff::ZonedDateTime::now().checked_sub(jiff::Span::new().try_days(days).ok()?).ok()?;
         Some(time.strftime(self.names.format).to_string())
     }
 }

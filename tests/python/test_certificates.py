@@ -43,7 +43,7 @@ def flags(certs, name, ca="ca"):
 
 
 def tls_settings(certs, name):
-    paths = zip(("ca", "cert", "key"), flags(certs, name)[1::2])
+    paths = zip(("ca", "cert", "key"), flags(certs, name)[1::2], strict=True)
     return "".join(f'security.{kind}-path = "{path}"\n' for kind, path in paths)
 
 
@@ -67,7 +67,7 @@ def forge(certs, name, start=-DAY, end=DAY, is_ca=False, curve=ec.SECP256R1, iss
 
     key, now = (
         key_of(renews) if renews else ec.generate_private_key(curve()),
-        datetime.datetime.now(datetime.timezone.utc),
+        datetime.datetime.now(datetime.UTC),
     )
     subject = load(certs, renews).subject if renews else x509.Name.from_rfc4514_string(f"CN={name}")
     times = [now + datetime.timedelta(seconds=seconds) for seconds in (start, end)]
@@ -197,7 +197,7 @@ def test_a_refused_command_changes_no_file(certs, tmp_path):
 DEFECTS = {
     "is X.509 version 1": forge_version_1,
     "has CA:TRUE": lambda certs, name: forge(certs, name, is_ca=True),
-    "P-521": lambda certs, name: forge(certs, name, curve=ec.SECP521R1),
+    "secp256k1": lambda certs, name: forge(certs, name, curve=ec.SECP256K1),
     "expired at": lambda certs, name: forge(certs, name, end=-60),
     "is not valid before": lambda certs, name: forge(certs, name, start=3600),
 }
@@ -341,12 +341,9 @@ def test_a_server_names_the_real_fault_of_its_files(certs, tmp_path):
     key, passphrase = serialization.load_pem_private_key(good["node-key.pem"], None), b"passphrase"
     forms = serialization.PrivateFormat.PKCS8, serialization.PrivateFormat.TraditionalOpenSSL
     locked = [key.private_bytes(pem, form, serialization.BestAvailableEncryption(passphrase)) for form in forms]
-    bare = bytes.fromhex("3041020100301306072a8648ce3d020106082a8648ce3d030107042730250201010420")
-    bare = ssl.DER_cert_to_PEM_cert(bare + key.private_numbers().private_value.to_bytes(32, "big"))
     pss = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.MAX_LENGTH)
     teletex = x509.Name([x509.NameAttribute(x509.OID_COMMON_NAME, "node", _ASN1Type.T61String)])
     for name, data, starts, cause in [
-        ("node.pem", variant(certs, digest=hashes.SHA512), True, "ECDSA and SHA-512"),
         ("node.pem", variant(certs, signer=rsa.generate_private_key(65537, 2048), rsa_padding=pss), True, "saltlen"),
         ("node.pem", variant(certs, extension=x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), True, "clientAuth"),
         ("node.pem", variant(certs, signer=key), True, "no trusted CA"),
@@ -354,7 +351,6 @@ def test_a_server_names_the_real_fault_of_its_files(certs, tmp_path):
         ("node.pem", variant(certs, x509.Name.from_rfc4514_string("CN=node,CN=db1")), False, "2 common names"),
         ("node.pem", variant(certs, teletex), False, "TeletexString"),
         ("node.pem", variant(certs, serial=2**250), False, "serial number"),
-        ("node-key.pem", bare.replace("CERTIFICATE", "PRIVATE KEY").encode(), False, "public part"),
         *((name, good[name][:100], False, "is truncated") for name in ["node.pem", "node-key.pem"]),
         *(("node-key.pem", data, False, "has a passphrase") for data in locked),
     ]:
@@ -363,6 +359,18 @@ def test_a_server_names_the_real_fault_of_its_files(certs, tmp_path):
         assert cause in result.stderr and (result.returncode == 0) == starts, (cause, result.stderr)
         (certs / name).write_bytes(good[name])
     assert basalt("pd", "--config-check", "--config", tmp_path / "check.toml").stderr == ""
+
+
+def test_p521_sha512_and_a_key_without_its_public_part_work(certs, pd):
+    forge(certs, "large", curve=ec.SECP521R1)
+    succeeds("ctl", "--pd", pd, *flags(certs, "large"), "member")
+    (certs / "node.pem").write_bytes(variant(certs, digest=hashes.SHA512))
+    # As Java writes it.
+    key = serialization.load_pem_private_key((certs / "node-key.pem").read_bytes(), None)
+    bare = bytes.fromhex("3041020100301306072a8648ce3d020106082a8648ce3d030107042730250201010420")
+    bare = ssl.DER_cert_to_PEM_cert(bare + key.private_numbers().private_value.to_bytes(32))
+    (certs / "node-key.pem").write_text(bare.replace("CERTIFICATE", "PRIVATE KEY"))
+    succeeds("ctl", "--pd", pd, *flags(certs, "node"), "member")
 
 
 def test_a_renewal_follows_a_symbolic_link(certs, tmp_path):

@@ -130,6 +130,8 @@ pub fn read_rows(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proto::backup::CipherInfo;
     use proto::cdcpb::event::row::OpType;
     use proto::encryptionpb::EncryptionMethod;
@@ -171,20 +173,20 @@ mod tests {
         let file = build(&rows).remove(0);
         assert_eq!(read_rows(&file, true, &keys(1)).expect("rows"), rows);
         for other in [keys(2), Keys::default()] {
-            assert!(matches!(read_rows(&file, true, &other), Err(Error::WrongKey)));
+            assert_matches!(read_rows(&file, true, &other), Err(Error::WrongKey));
         }
         for at in 0..file.contents.len() {
             let mut flipped = file.contents.to_vec();
             flipped[at] ^= 1;
             for contents in [flipped.into(), file.contents.slice(..at)] {
-                assert!(matches!(
+                assert_matches!(
                     read_rows(
                         &DataFile { contents, group: file.group.clone(), crcs: file.crcs.clone() },
                         true,
                         &keys(1)
                     ),
                     Err(Error::Altered)
-                ));
+                );
             }
         }
     }

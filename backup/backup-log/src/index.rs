@@ -75,7 +75,7 @@ impl Index {
 
     /// Reverses [`checkpoint_path`](Self::checkpoint_path).
     pub fn checkpoint_of(path: &str) -> Option<u64> {
-        path.strip_prefix(CHECKPOINT_DIR)?.strip_suffix(CHECKPOINT_SUFFIX)?.parse().ok()
+        path.strip_circumfix(CHECKPOINT_DIR, CHECKPOINT_SUFFIX)?.parse().ok()
     }
 
     /// Returns the path and the contents of this index's checkpoint file.

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
+use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use encryption::Method;
 use proto::backup::CipherInfo;
 use proto::encryptionpb::EncryptionMethod;
-use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::{Error, ErrorKind, Result};
 

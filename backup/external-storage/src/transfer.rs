@@ -4,10 +4,10 @@
 
 use std::path::Path;
 
+use aws_lc_rs::digest::{self, SHA256};
 use base::TokenBucket;
 use bytes::{Bytes, BytesMut};
 use encryption::Encryption;
-use ring::digest::{self, SHA256};
 
 use crate::backend::{Backend, Name, Source};
 use crate::cipher::Keystream;

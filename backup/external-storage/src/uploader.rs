@@ -1,7 +1,7 @@
 //! Writes a backup file as it is produced, with encryption and a checksum.
 
+use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;
-use ring::digest::{self, SHA256};
 
 use crate::backend::{Backend, Name, Sink};
 use crate::cipher::Keystream;

@@ -3,7 +3,6 @@
 //! The owner rewrites the key every second. Another command that sees it change is refused, and one that sees it stand
 //! still takes it over. No clocks are compared.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -65,7 +64,7 @@ impl<'a> Claim<'a> {
     }
 
     /// Renews the claim until another command has taken it over.
-    pub(crate) async fn keep(&self) -> Result<Infallible> {
+    pub(crate) async fn keep(&self) -> Result<!> {
         let renew = async || self.replace(Some(self.owner.clone())).await;
         keep(RENEWAL_INTERVAL, async || {
             let is_ours = self.cluster.retry("exclude other commands", &renew).await?;

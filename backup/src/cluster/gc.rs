@@ -1,6 +1,5 @@
 //! Holds GC back with service safe points.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use client::Attempt;
@@ -78,7 +77,7 @@ impl<'a> GcHold<'a> {
     }
 
     /// Renews the hold until it is lost.
-    pub(crate) async fn keep(&self) -> Result<Infallible> {
+    pub(crate) async fn keep(&self) -> Result<!> {
         keep((self.request.ttl / 3).min(RENEWAL_INTERVAL_MAX), async || self.renew().await).await
     }
 
@@ -99,7 +98,7 @@ pub(crate) async fn highest_safe_point(cluster: &Cluster, scope: &Scope) -> Atte
 
 /// Returns the GC scopes of the keys in `range`, given the keyspaces that have their own safe point.
 fn gc_scopes(range: &KeyRange, own: impl Iterator<Item = u32>) -> Vec<Option<u32>> {
-    let keys = |id: u32| [b'r', b'x'].into_iter().map(move |mode| KeyRange::of_keyspace(mode, id));
+    let keys = |id: u32| b"rx".iter().map(move |&mode| KeyRange::of_keyspace(mode, id));
     let overlapping: Vec<u32> = own.filter(|id| keys(*id).any(|keys| keys.intersect(range).is_some())).collect();
     let needs_cluster = !overlapping.iter().flat_map(|id| keys(*id)).any(|keys| keys.covers(range));
     overlapping.into_iter().map(Some).chain(needs_cluster.then_some(None)).collect()

@@ -1,6 +1,5 @@
 //! Runs work beside what guards it: signals, and the renewal of claims and GC holds.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -10,7 +9,7 @@ use crate::{Error, Result};
 /// Runs `work` until it ends or `guard` fails.
 pub(crate) async fn guarded<T>(
     work: impl Future<Output = Result<T>>,
-    guard: impl Future<Output = Result<Infallible>>,
+    guard: impl Future<Output = Result<!>>,
 ) -> Result<T> {
     match select(Box::pin(work), Box::pin(guard)).await {
         Either::Left((result, _)) => result,
@@ -19,13 +18,13 @@ pub(crate) async fn guarded<T>(
 }
 
 /// Fails once the process is asked to stop. From the first poll on, signals no longer end the process.
-pub(crate) async fn interruption() -> Result<Infallible> {
+pub(crate) async fn interruption() -> Result<!> {
     executor::shutdown_signal().await;
     Err(Error::Interrupted)
 }
 
 /// Runs `renew` after each `interval`, until it fails.
-pub(crate) async fn keep(interval: Duration, renew: impl AsyncFn() -> Result<()>) -> Result<Infallible> {
+pub(crate) async fn keep(interval: Duration, renew: impl AsyncFn() -> Result<()>) -> Result<!> {
     loop {
         executor::sleep(interval).await;
         renew().await?;

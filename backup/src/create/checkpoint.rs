@@ -3,7 +3,6 @@
 //! The file has the encoding of `backupmeta`, with the pieces in `ranges` and no `files`.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -93,7 +92,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     /// Saves periodically, until that fails.
-    pub(super) async fn keep(&self) -> Result<Infallible> {
+    pub(super) async fn keep(&self) -> Result<!> {
         loop {
             executor::sleep(SAVE_INTERVAL + Duration::from_millis(self.pieces())).await;
             self.save().await?;

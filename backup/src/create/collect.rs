@@ -235,7 +235,7 @@ impl Round {
         self.failure = Some(match error.detail {
             Some(Detail::KvError(kv::KeyError { locked: Some(lock), .. })) => {
                 let cause = format!("transaction {} has locked \"{}\"", lock.lock_version, lock.key.escape_ascii());
-                self.locks.extend(Some(lock).filter(|_| self.locks.len() < LOCKS_MAX));
+                self.locks.extend((self.locks.len() < LOCKS_MAX).then_some(lock));
                 Failure::Transient(cause)
             }
             Some(Detail::RegionError(error)) => error.into(),

@@ -113,7 +113,7 @@ impl Run<'_> {
         let regions = self.cluster.count_regions(&scope.stored(&scope.range)).await?;
         self.progress.start("backing up", regions, Unit::Regions);
         self.progress.advance(checkpoint.pieces());
-        let upkeep = async { Ok(try_join3(hold.keep(), checkpoint.keep(), interruption()).await?.0) };
+        let upkeep = async { try_join3(hold.keep(), checkpoint.keep(), interruption()).await.map(|(never, ..)| never) };
         if let Err(error) = guarded(collect::collect(*self, &scope, &checkpoint), upkeep).await {
             tidy(checkpoint.save()).await;
             return Err(error);

@@ -50,7 +50,7 @@ impl Log<'_> {
         let metadata =
             self.delete(up_to(METADATA_DIR, since.to_string()), is_old, |count| progress.advance(count)).await?;
         let is_earlier = |name: &str| {
-            let ts = name.strip_prefix(INDEX_DIR).and_then(|name| name.strip_suffix(TRUNCATION_SUFFIX)?.parse().ok());
+            let ts = name.strip_circumfix(INDEX_DIR, TRUNCATION_SUFFIX).and_then(|ts| ts.parse().ok());
             ts.or_else(|| Index::checkpoint_of(name)).is_some_and(|ts| ts < since)
         };
         self.delete(up_to(CHECKPOINT_DIR, format!("{since:020}")), is_earlier, |_| {}).await?;

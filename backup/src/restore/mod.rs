@@ -315,7 +315,7 @@ impl Run<'_> {
         };
         let stay_paused = keep(PAUSE_TTL / 6, async || self.pause().await);
         let upkeep = try_join4(hold.keep(), stay_paused, keep(SAVE_INTERVAL, &save), interruption());
-        let result = guarded(load, async { Ok(upkeep.await?.0) }).await;
+        let result = guarded(load, async { upkeep.await.map(|(never, ..)| never) }).await;
         record.borrow_mut().is_finished = result.is_ok();
         if result.is_ok() {
             save().await?;

@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -120,7 +119,7 @@ pub(super) async fn run(inner: Rc<Inner>, is_on_demand: bool) {
 }
 
 /// Opens a stream, then sends heartbeats and delivers operators until it closes.
-async fn serve(inner: &Inner, route: &Route) -> Result<Infallible, Status> {
+async fn serve(inner: &Inner, route: &Route) -> Result<!, Status> {
     let (requests, mut responses) = route.stub().region_heartbeat(CallContext::default()).await?;
     inner.heartbeats.connected.set(true);
     inner.heartbeats.emit(PdEvent::Connected);

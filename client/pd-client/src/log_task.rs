@@ -265,9 +265,8 @@ impl PdClient {
     /// Holds GC back at the task's checkpoint, or releases it, also in the keyspaces that have their own safe point.
     pub async fn hold_gc_for_log(&self, task: &LogTask, has_keyspaces: bool, holds: bool) -> Result<(), PdClientError> {
         let is_logged = |id: &u32| {
-            let bounds = [b'r', b'x']
-                .map(|mode| u32::from(mode) << 24 | id)
-                .map(|first| [first, first + 1].map(u32::to_be_bytes));
+            let bounds =
+                b"rx".map(|mode| u32::from(mode) << 24 | id).map(|first| [first, first + 1].map(u32::to_be_bytes));
             bounds.iter().any(|[first, next]| {
                 task.ranges.iter().any(|(start, end)| base::keys::overlaps(first, next, start, end))
             })

@@ -166,6 +166,8 @@ impl Scan for IndexScan {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -177,6 +179,6 @@ mod tests {
         let value = IndexValue::parse(b"\x00\x7d\x01\x80\x00\x01\x00\x00\x00\x01\x01\x00\x00").expect("a valid value");
         let mut column = Column::new(EvalType::String, 1);
         scan.decode_value(&[datum::NULL], &value, 0, &mut column, &TimeZone::utc()).expect("a NULL");
-        assert!(matches!(column.get(0), Value::Null));
+        assert_matches!(column.get(0), Value::Null);
     }
 }

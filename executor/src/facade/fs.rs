@@ -3,7 +3,6 @@
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -192,9 +191,6 @@ fn allocate_file(path: &Path, len_bytes: u64) -> io::Result<()> {
 
 fn lock(dir: &Path) -> io::Result<File> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("LOCK"))?;
-    // SAFETY: the descriptor is open during the call.
-    match unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
-        0 => Ok(file),
-        _ => Err(io::Error::last_os_error()),
-    }
+    file.try_lock()?;
+    Ok(file)
 }

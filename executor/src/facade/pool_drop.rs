@@ -51,6 +51,7 @@ impl<T: Send + 'static> Drop for PoolDrop<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::mem::DropGuard;
     use std::sync::mpsc::channel;
     use std::thread;
     use std::time::Duration;
@@ -60,7 +61,7 @@ mod tests {
     fn is_dropped_in_place(is_large: bool) -> bool {
         let (sender, receiver) = channel();
         let report = move |()| sender.send(thread::current().id()).expect("the test listens");
-        drop(PoolDrop::new(is_large, scopeguard::guard((), report)));
+        drop(PoolDrop::new(is_large, DropGuard::new((), report)));
         receiver.recv_timeout(Duration::from_secs(60)).expect("the value is dropped") == thread::current().id()
     }
 

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -61,7 +62,7 @@ impl PoolClient {
         let rank = (rank, self.metrics.blocking_total[Class::Scan.index()].get());
         let queue = self.pool.queues.queue(lane, self.core);
         queue.ranked().insert(rank, Box::new(move || sender.store(catch_unwind(AssertUnwindSafe(work)))));
-        let _withdraw = scopeguard::guard((), |()| {
+        let _withdraw = DropGuard::new((), |()| {
             // The job is dropped after the lock is released.
             let _job = queue.ranked().remove(&rank);
         });
@@ -85,7 +86,7 @@ impl PoolClient {
     fn count_job(&self, class: Class) -> impl Sized {
         add(&self.metrics.blocking_total[class.index()], 1);
         add(&self.metrics.blocking_queued[class.index()], 1);
-        scopeguard::guard((), move |()| decrement(&self.metrics.blocking_queued[class.index()]))
+        DropGuard::new((), move |()| decrement(&self.metrics.blocking_queued[class.index()]))
     }
 
     /// Adds `job` to this core's queue for `lane`, and waits while the queue is full.
@@ -93,7 +94,7 @@ impl PoolClient {
         let sender = &self.pool.queues.queue(lane, self.core).sender;
         let Err(full) = sender.try_send(job) else { return };
         // The job may enter the queue just before the caller is cancelled. The guard ensures that a worker runs it.
-        let _schedule = scopeguard::guard((), |()| self.pool.schedule(lane, self.core));
+        let _schedule = DropGuard::new((), |()| self.pool.schedule(lane, self.core));
         let (mut remote_waker, mut send) = (RemoteWaker::default(), Box::pin(sender.send_async(full.into_inner())));
         let sent = poll_fn(|cx| Pin::new(&mut send).poll(&mut Context::from_waker(&remote_waker.waker(cx)))).await;
         assert!(sent.is_ok(), "the pool owns the receiver");
@@ -104,7 +105,7 @@ impl PoolClient {
             self.pool.schedule(lane, self.core);
         } else if !self.is_gathering_reads.replace(true) {
             // The other runnable tasks add their reads first, so that one wake-up of a worker serves them all.
-            let _schedule = scopeguard::guard((), |()| {
+            let _schedule = DropGuard::new((), |()| {
                 self.is_gathering_reads.set(false);
                 self.pool.schedule(lane, self.core);
             });

@@ -130,7 +130,7 @@ impl Queues {
             return true;
         }
         let take = |count: &AtomicUsize, max| {
-            count.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| (count < max).then_some(count + 1)).is_ok()
+            count.try_update(Ordering::SeqCst, Ordering::SeqCst, |count| (count < max).then_some(count + 1)).is_ok()
         };
         let running = &self.lanes[lane.index()].running;
         if !take(running, self.long_lane_max) {

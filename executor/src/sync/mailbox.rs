@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::mem::DropGuard;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -283,7 +284,7 @@ impl<T: Send + 'static> MailboxReceiver<T> {
     /// Receives the next message, or `None` once the mailbox is empty and all senders are dropped. Cancel-safe.
     pub async fn recv(&mut self) -> Option<T> {
         // Deregisters the waker when this future is dropped.
-        let mut receiver = scopeguard::guard(self, |receiver| match receiver.shared.asleep.load(Ordering::Relaxed) {
+        let mut receiver = DropGuard::new(self, |receiver| match receiver.shared.asleep.load(Ordering::Relaxed) {
             true => receiver.mark_awake(),
             false => receiver.remote_waker.clear(),
         });

@@ -1,5 +1,6 @@
 //! TCP on every backend.
 
+use std::assert_matches;
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -125,7 +126,7 @@ async fn connecting_to_a_closed_port_fails() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(refused.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset));
+    assert_matches!(refused.kind(), ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset);
 }
 
 async fn slices_are_written_in_order() {

@@ -188,7 +188,7 @@ impl ScanState {
             self.run_usage.rows += if piece.rows.is_some() { read } else { 0 };
             // A reverse scan may stop among the versions of a key, where no run can start.
             let cut = self.candidate.as_ref().map_or(&position[..], |(key, _)| self.reader.mode.version_prefix(key));
-            self.run_usage.record(runs, &piece, Some(cut).filter(|_| !is_at_end), read, bytes);
+            self.run_usage.record(runs, &piece, (!is_at_end).then_some(cut), read, bytes);
             if !is_at_end || piece.is_last {
                 return Ok(is_at_end);
             }

@@ -224,6 +224,6 @@ pub(super) fn read_committed_value<V: ReadView>(
     };
     let value = reader.value(encoded, record.short_value.as_ref(), record.start_ts)?;
     let is_unfenced = record.passes_fence(TimeStamp::MAX);
-    let valid_from = Some(commit_ts).filter(|_| newest_ts <= options.ts && is_unfenced);
+    let valid_from = (newest_ts <= options.ts && is_unfenced).then_some(commit_ts);
     Ok(Found { value: Some(value), commit_ts, valid_from, newest_ts })
 }

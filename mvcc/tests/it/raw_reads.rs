@@ -1,5 +1,7 @@
 //! Tests of raw gets, scans and checksums.
 
+use std::assert_matches;
+
 use crate::raw_support::{BACKWARD, FORWARD, RawModel, View, decoded, format_pairs, range, reader, scan};
 use base::Prng;
 use bytes::Bytes;
@@ -237,10 +239,10 @@ fn malformed_value_is_an_error() {
     for (mode, stored) in table {
         let view = View::of(Cf::Default, [(mode.encode_key(b"k", 1), Bytes::from_static(stored))]);
         let reader = reader(mode, NOW);
-        assert!(matches!(get(&view, reader, b"k"), Err(ReadError::Failed(_))), "{mode:?} {stored:?}");
+        assert_matches!(get(&view, reader, b"k"), Err(ReadError::Failed(_)), "{mode:?} {stored:?}");
         for options in [FORWARD, BACKWARD] {
             let mut state = ScanState::new(reader, options, &range("", ""), b"", b"");
-            assert!(matches!(state.step(&view, 10), Err(ReadError::Failed(_))), "{mode:?} {stored:?}");
+            assert_matches!(state.step(&view, 10), Err(ReadError::Failed(_)), "{mode:?} {stored:?}");
         }
     }
 }
@@ -284,7 +286,7 @@ fn scan_resumes_after_cache_miss() {
                 // Alternate between the views, like a core and the blocking pool.
                 let mut step = state.step(&cold, 100);
                 while step != Ok(Step::Done) {
-                    assert!(matches!(step, Err(ReadError::NotCached) | Ok(Step::More)), "{step:?}");
+                    assert_matches!(step, Err(ReadError::NotCached) | Ok(Step::More));
                     step = state.step(&warm, 1);
                     if step == Ok(Step::More) {
                         step = state.step(&cold, 100);

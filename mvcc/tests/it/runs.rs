@@ -1,5 +1,7 @@
 //! What is loaded into runs, and what scans save by them. The model tests of scans check their results.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use mvcc::raw::{RawMode, Step};
 use mvcc::run_loader::{LoadLimits, RunKind, is_current, load};
@@ -81,7 +83,7 @@ fn large_value_excludes_only_its_own_run() {
     let view = View::of(Cf::Default, (0..100).map(|number| (encoded(number), value(number))));
     let runs = load_all(&view, RunKind::Raw(RawMode::V1), b"");
     let empty = Vec::from_iter(runs.iter().filter(|run| run.row_count() == 0));
-    assert!(matches!(empty[..], [run] if run.overlaps(&encoded(50), &encoded(51)) && run.bytes() < 1000));
+    assert_matches!(empty[..], [run] if run.overlaps(&encoded(50), &encoded(51)) && run.bytes() < 1000);
     assert!(runs.iter().map(Run::row_count).sum::<u64>() > 90);
 }
 

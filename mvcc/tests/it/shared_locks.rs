@@ -1,5 +1,6 @@
 //! Shared locks: their stored form, and how each command handles them.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use base::Prng;
@@ -181,14 +182,14 @@ fn status_checks_affect_one_holder() {
         let request = kv::CheckTxnStatusRequest { primary_key: KEY, lock_ts, ..Default::default() };
         run(region, |reader| command::check_txn_status(reader, &request)).map(|planned| planned.response.commit_version)
     };
-    assert!(matches!(status(&mut region, 10), Err(TxnError::PrimaryMismatch(_))));
+    assert_matches!(status(&mut region, 10), Err(TxnError::PrimaryMismatch(_)));
     commit(&mut region, 10, 20);
     assert_eq!(status(&mut region, 10), Ok(20), "other holders do not hide the commit");
     let heartbeat = kv::TxnHeartBeatRequest { primary_lock: KEY, start_version: 11, ..Default::default() };
-    assert!(matches!(
+    assert_matches!(
         run(&mut region, |reader| command::heart_beat(reader, &heartbeat)),
         Err(TxnError::TxnNotFound { .. })
-    ));
+    );
     for (start_version, locks) in [(11, 1), (12, 0), (13, 0)] {
         let request = kv::CheckSecondaryLocksRequest { keys: vec![KEY], start_version, ..Default::default() };
         let planned = run(&mut region, |reader| command::check_secondary_locks(reader, &request)).expect("checked");

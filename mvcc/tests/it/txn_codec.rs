@@ -1,5 +1,7 @@
 //! Locks and write records are encoded byte for byte as in TiKV.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use mvcc::ReadError;
 use mvcc::txn::{LastChange, Lock, LockKind, TimeStamp, WriteKind, WriteRecord};
@@ -163,12 +165,12 @@ fn corrupt_input_fails_or_decodes_to_a_prefix() {
     for kind in [b'H', b'T', b'I', 0, 0xFF] {
         let mut stored = locks()[0].0.encode().to_vec();
         stored[0] = kind;
-        assert!(matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_))), "unknown lock kind {kind:#X}");
+        assert_matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_)), "unknown lock kind {kind:#X}");
     }
 }
 
 #[test]
 fn huge_count_is_rejected_before_allocation() {
     let stored = [locks()[3].0.encode()[..15].to_vec(), vec![b'a', 0xFF, 0xFF, 0xFF, 0xFF, 0x0F]].concat();
-    assert!(matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_))));
+    assert_matches!(Lock::decode(&stored.into()), Err(ReadError::Failed(_)));
 }

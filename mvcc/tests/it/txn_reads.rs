@@ -1,5 +1,6 @@
 //! The cost of transactional reads, and resumable scans checked against a model.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use crate::txn_support::Region;
@@ -106,7 +107,7 @@ fn prewrite_continues_after_the_keys_that_a_limited_reader_has_checked() {
     for is_locked in [false, true] {
         let (view, progress) = (region.view(), Progress::default());
         let first = prewrite(&Reader::limited(&view, 40).with_progress(&progress), &request);
-        assert!(matches!(first, Err(ReadError::NotCached)));
+        assert_matches!(first, Err(ReadError::NotCached));
         let [whole, rest] = [Reader::new(&view), Reader::new(&view).with_progress(&progress)].map(|reader| {
             let planned = prewrite(&reader, &request).expect("readable").finish(TimeStamp::ZERO);
             assert_eq!((reader.met_stored_lock(), planned.response.errors.len()), (is_locked, usize::from(is_locked)));

@@ -38,7 +38,7 @@ impl Target {
             return Err(bad("https needs TLS, but no certificates are configured"));
         }
         let plain = address.strip_prefix("http://").or_else(|| address.strip_prefix("https://")).unwrap_or(address);
-        let plain = plain.strip_suffix('/').unwrap_or(plain);
+        let plain = plain.trim_suffix('/');
         let authority: Authority = plain.parse().map_err(|_| bad("expected host:port or http(s)://host:port"))?;
         let port = authority.port_u16().ok_or_else(|| bad("missing port"))?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']').to_owned();

@@ -27,7 +27,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let content_type = headers.get(http::header::CONTENT_TYPE).map(HeaderValue::as_bytes);
     let Some(suffix) = content_type.and_then(|value| value.strip_prefix(b"application/grpc")) else { return false };
-    matches!(suffix.strip_prefix(b"+proto").unwrap_or(suffix), [] | [b';', ..])
+    matches!(suffix.trim_prefix(b"+proto"), [] | [b';', ..])
 }
 
 /// The compression of the peer's messages.

@@ -373,6 +373,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for BufferedSocket<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::assert_matches;
     use std::task::Waker;
 
     /// A socket that accepts at most `may_take` bytes.
@@ -433,7 +434,7 @@ mod tests {
         let cx = &mut Context::from_waker(Waker::noop());
         let frame = vec![7; 1 << 20];
         let first = Pin::new(&mut socket).poll_write_vectored(cx, &[IoSlice::new(&frame[..9]), IoSlice::new(&frame)]);
-        assert!(matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{first:?}");
+        assert_matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX)));
         assert!(Pin::new(&mut socket).poll_write(cx, &frame).is_pending());
         // The socket accepts a little between h2's writes, so the buffer never empties.
         let mut written = WRITE_BYTES_MAX;

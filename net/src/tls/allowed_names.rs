@@ -49,11 +49,11 @@ pub(super) fn check(allowed: &[String], certificate: &[u8]) -> Result<(), NameEr
 
 /// Returns the common names and DNS names of a DER certificate, or `None` if it is malformed.
 fn names(certificate: &[u8]) -> Option<Vec<String>> {
-    let certificate = Certificate::from_der(certificate).ok()?.tbs_certificate;
-    let subject = certificate.subject.0.iter().flat_map(|part| part.0.iter());
-    let common = subject.filter(|attribute| attribute.oid == COMMON_NAME);
+    let certificate = Certificate::from_der(certificate).ok()?;
+    let certificate = certificate.tbs_certificate();
+    let common = certificate.subject().iter().filter(|attribute| attribute.oid == COMMON_NAME);
     let mut names: Vec<String> = common.filter_map(|attribute| text(&attribute.value)).collect();
-    if let Some((_, alternatives)) = certificate.get::<SubjectAltName>().ok()? {
+    if let Some((_, alternatives)) = certificate.get_extension::<SubjectAltName>().ok()? {
         names.extend(alternatives.0.into_iter().filter_map(|name| match name {
             GeneralName::DnsName(name) => Some(name.to_string()),
             _ => None,

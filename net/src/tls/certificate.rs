@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
-use x509_cert::der::oid::db::rfc5912::{ID_EC_PUBLIC_KEY, SECP_256_R_1, SECP_384_R_1};
+use x509_cert::der::oid::db::rfc5912::{ID_EC_PUBLIC_KEY, SECP_256_R_1, SECP_384_R_1, SECP_521_R_1};
 use x509_cert::der::{DateTime, Decode};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
@@ -60,24 +60,25 @@ impl CertificateInfo {
     }
 
     fn parse(der: &CertificateDer<'_>) -> Option<CertificateInfo> {
-        let certificate = Certificate::from_der(der).ok()?.tbs_certificate;
-        let mut subject = certificate.subject.0.iter().flat_map(|part| part.0.iter());
+        let certificate = Certificate::from_der(der).ok()?;
+        let certificate = certificate.tbs_certificate();
+        let mut subject = certificate.subject().iter();
         let common_name = subject.find(|attribute| attribute.oid == COMMON_NAME).map(|name| name.value.value());
-        let names = certificate.get::<SubjectAltName>().ok()?.into_iter().flat_map(|(_, names)| names.0);
-        let key = &certificate.subject_public_key_info;
+        let names = certificate.get_extension::<SubjectAltName>().ok()?.into_iter().flat_map(|(_, names)| names.0);
+        let key = certificate.subject_public_key_info();
         let curve = key.algorithm.parameters.as_ref().and_then(|curve| curve.decode_as::<ObjectIdentifier>().ok());
         Some(CertificateInfo {
-            subject: certificate.subject.to_string(),
-            issuer: certificate.issuer.to_string(),
+            subject: certificate.subject().to_string(),
+            issuer: certificate.issuer().to_string(),
             common_name: String::from_utf8_lossy(common_name.unwrap_or_default()).into(),
             hosts: names.filter_map(host).collect(),
-            not_before: certificate.validity.not_before.to_unix_duration().as_secs(),
-            not_after: certificate.validity.not_after.to_unix_duration().as_secs(),
-            is_ca: certificate.get::<BasicConstraints>().ok()?.is_some_and(|(_, constraints)| constraints.ca),
+            not_before: certificate.validity().not_before.to_unix_duration().as_secs(),
+            not_after: certificate.validity().not_after.to_unix_duration().as_secs(),
+            is_ca: certificate.get_extension::<BasicConstraints>().ok()?.is_some_and(|(_, constraints)| constraints.ca),
             public_key: key.subject_public_key.raw_bytes().to_vec(),
-            is_version_3: certificate.version == Version::V3,
+            is_version_3: certificate.version() == Version::V3,
             has_unsupported_curve: key.algorithm.oid == ID_EC_PUBLIC_KEY
-                && !curve.is_some_and(|curve| [SECP_256_R_1, SECP_384_R_1].contains(&curve)),
+                && !curve.is_some_and(|curve| [SECP_256_R_1, SECP_384_R_1, SECP_521_R_1].contains(&curve)),
         })
     }
 

@@ -16,7 +16,7 @@ pub(super) fn user_of(certificate: &[u8]) -> Result<String, String> {
         ErrorKind::Value { tag: Tag::Integer } => "its serial number has more than 20 bytes; use a shorter one".into(),
         _ => format!("it does not follow RFC 5280 ({error}); issue it again"),
     })?;
-    let attributes = certificate.tbs_certificate.subject.0.iter().flat_map(|part| part.0.iter());
+    let attributes = certificate.tbs_certificate().subject().iter();
     match &Vec::from_iter(attributes.filter(|attribute| attribute.oid == COMMON_NAME))[..] {
         [name] => text(&name.value)
             .ok_or_else(|| format!("its common name is a {}; issue it with a UTF8String", name.value.tag())),

@@ -7,8 +7,8 @@ use super::fitness::{self, Flaw, Flaws};
 use super::pem::{self, PemFile};
 use super::reload::Tls;
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
-use rustls::crypto::ring;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
@@ -148,7 +148,7 @@ impl TlsConfig {
     }
 
     fn build_from(&self, [ca, cert, key]: &[PemFile<'_>; 3]) -> Result<RustlsConfigs, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(aws_lc_rs::default_provider());
         let clock: Arc<dyn TimeProvider> = Arc::new(Clock);
         let (authorities, chain) = (ca.certificates()?, cert.certificates()?);
         let now = executor::unix_time().seconds();
@@ -169,7 +169,7 @@ impl TlsConfig {
             .map_err(|error| TlsError::invalid(&self.cert_path, error))?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain.clone(), key.clone_key())
-            .map_err(|error| self.unusable_pair(&error, &key))?;
+            .map_err(|error| self.unusable_pair(&error))?;
         server.alpn_protocols = vec![Alpn::Http2.name(), Alpn::Http1.name()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
@@ -179,7 +179,7 @@ impl TlsConfig {
             .map_err(|error| TlsError::invalid(&self.cert_path, error))?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain, key.clone_key())
-            .map_err(|error| self.unusable_pair(&error, &key))?;
+            .map_err(|error| self.unusable_pair(&error))?;
         client.resumption = Resumption::disabled();
         let [http1_client, http2_client] = [Alpn::Http1, Alpn::Http2].map(|protocol| {
             client.alpn_protocols = vec![protocol.name()];
@@ -198,7 +198,7 @@ impl TlsConfig {
     ) -> Flaws {
         use CertificateError::{InvalidPurpose, InvalidPurposeContext};
         let time = UnixTime::since_unix_epoch(Duration::from_secs(now));
-        let algorithms = ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
         let as_client = verifier.verify_client_cert(&chain[0], &chain[1..], time).err();
         let as_server = ParsedCertificate::try_from(&chain[0])
             .and_then(|own| verify_server_cert_signed_by_trust_anchor(&own, roots, &chain[1..], time, algorithms))
@@ -222,7 +222,7 @@ impl TlsConfig {
         Ok(store)
     }
 
-    fn unusable_pair(&self, error: &Error, key: &PrivateKeyDer<'_>) -> TlsError {
+    fn unusable_pair(&self, error: &Error) -> TlsError {
         match error {
             Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                 let key = self.key_path.display();
@@ -231,7 +231,10 @@ impl TlsConfig {
             Error::InvalidCertificate(defect) => {
                 TlsError::invalid(&self.cert_path, format!("invalid certificate: {}", explain::of_certificate(defect)))
             }
-            _ => TlsError::invalid(&self.key_path, explain::of_key(key.secret_der())),
+            _ => TlsError::invalid(
+                &self.key_path,
+                format!("the key is malformed or unsupported; {}", explain::KEY_TYPES),
+            ),
         }
     }
 }

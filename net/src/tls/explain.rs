@@ -13,8 +13,9 @@ pub(super) const VERSION_1: &str = "is X.509 version 1, and only version 3 is su
      extension such as subjectAltName, or with `basalt cert`";
 pub(super) const CA_AS_LEAF: &str =
     "has CA:TRUE, which only a CA may have; issue it again with basicConstraints=CA:FALSE";
-pub(super) const CURVE: &str = "uses an unsupported elliptic curve, such as P-521; use P-256, P-384, Ed25519 or RSA";
-const KEY_TYPES: &str = "use P-256, P-384, Ed25519, or RSA with 2048 to 4096 bits";
+pub(super) const CURVE: &str =
+    "uses an unsupported elliptic curve, such as secp256k1; use P-256, P-384, P-521, Ed25519 or RSA";
+pub(super) const KEY_TYPES: &str = "use P-256, P-384, P-521, Ed25519, or RSA with 2048 to 8192 bits";
 
 pub(super) fn expired(not_after: u64) -> String {
     format!("expired at {}; renew it, or correct the clock", format_time(not_after))
@@ -30,7 +31,8 @@ pub(super) fn describe(error: &Error, is_handshaking: bool) -> String {
         Error::InvalidCertificate(defect) => return format!("invalid peer certificate: {}", of_certificate(defect)),
         Error::AlertReceived(alert) => of_alert(*alert),
         Error::NoCertificatesPresented => {
-            "give the client a certificate of this CA; a client also sends none if its key is unsupported, such as P-521"
+            "give the client a certificate of this CA; a client also sends none if its key is unsupported, such as \
+             secp256k1"
         }
         Error::InvalidMessage(InvalidMessage::InvalidContentType) if is_handshaking => {
             "the peer sent plain text during the TLS handshake; configure certificates on both sides or on neither"
@@ -78,30 +80,16 @@ pub(super) fn of_certificate(defect: &Defect) -> String {
 
 fn of_signature(algorithm: &[u8]) -> String {
     let is = |oid: ObjectIdentifier| contains(algorithm, oid.as_bytes());
-    let (what, remedy) = if is(oids::ECDSA_WITH_SHA_512) {
-        ("ECDSA and SHA-512", "sign with SHA-256 or SHA-384, and not with a P-521 key")
-    } else if is(oids::ID_RSASSA_PSS) {
+    let (what, remedy) = if is(oids::ID_RSASSA_PSS) {
         ("this form of RSA-PSS", "sign with an ordinary RSA key, and `-sigopt rsa_pss_saltlen:digest`")
     } else if is(oids::SHA_1_WITH_RSA_ENCRYPTION) || is(ECDSA_WITH_SHA_1) {
         ("SHA-1", "sign with SHA-256 or SHA-384")
     } else {
         return format!(
-            "it or its CA uses an unsupported algorithm, such as P-521; sign with SHA-256, and {KEY_TYPES}"
+            "it or its CA uses an unsupported algorithm, such as secp256k1; sign with SHA-256, and {KEY_TYPES}"
         );
     };
     format!("it or an intermediate is signed with {what}, which is not supported; {remedy}")
-}
-
-/// Says what is wrong with a private key that rustls has refused.
-pub(super) fn of_key(der: &[u8]) -> String {
-    // Each curve, and the start of the optional field `publicKey` of RFC 5915.
-    let curves = [(oids::SECP_256_R_1, [0xA1, 0x44, 0x03, 0x42]), (oids::SECP_384_R_1, [0xA1, 0x64, 0x03, 0x62])];
-    if curves.iter().any(|(curve, public)| contains(der, curve.as_bytes()) && !contains(der, public)) {
-        return "the key lacks its uncompressed public part; add that with \
-                `openssl ec -conv_form uncompressed -in OLD -out NEW` of OpenSSL 3"
-            .into();
-    }
-    format!("the key is malformed or unsupported; {KEY_TYPES}")
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -128,7 +116,9 @@ fn of_alert(alert: Alert) -> &'static str {
             "this side's certificate lacks a usage; a client needs clientAuth, and a node or PD member also serverAuth"
         }
         Alert::CertificateRequired => "the server got no client certificate; configure one of its CA",
-        Alert::HandshakeFailure => "the two sides have no algorithm in common; check that neither key is P-521",
+        Alert::HandshakeFailure => {
+            "the two sides have no algorithm in common; give both a common type of key, such as P-256"
+        }
         Alert::InternalError => {
             "the server has probably reached its connection limit, or is stopping; close idle clients, or raise its \
              max-connections"

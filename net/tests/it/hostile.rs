@@ -4,6 +4,7 @@
 use crate::common::client::{Client, block_on, request_with};
 use crate::common::{TestServer, io_backends, resident_bytes};
 use net::ServerConfig;
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::time::Duration;
 use test_support::raw::{
@@ -96,7 +97,7 @@ fn floods_of_frames_without_progress_end_the_connection() {
             }
             let (code, end) = flood(&mut raw, 200_000, |_| frame(kind, flags, stream, &payload));
             assert_eq!(end, End::Closed, "{name}");
-            assert!(matches!(code, None | Some(ENHANCE_YOUR_CALM)), "{name}: {code:?}");
+            assert_matches!(code, None | Some(ENHANCE_YOUR_CALM), "{name}: {code:?}");
             server.wait_for("floods_total", |count| count == floods + 1);
         }
     });
@@ -114,7 +115,7 @@ fn rapid_resets_end_the_connection_and_start_few_handlers() {
             bytes
         });
         assert_eq!(end, End::Closed);
-        assert!(matches!(code, None | Some(ENHANCE_YOUR_CALM)), "{code:?}");
+        assert_matches!(code, None | Some(ENHANCE_YOUR_CALM));
         server.wait_for("floods_total", |count| count == 1);
         assert!(server.handlers.started() < 10_000, "{} handlers started", server.handlers.started());
     });

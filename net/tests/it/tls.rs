@@ -11,6 +11,7 @@ use proto::rpc::{CallContext, Channel as _, Code, Metadata, Status};
 use rustls::pki_types::ServerName;
 use rustls::version::{TLS12, TLS13};
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::rc::Rc;
@@ -421,7 +422,7 @@ fn new_connections_see_new_certificates_and_old_ones_stay() {
         let second = fixture.authority.sign(&CertificateSpec::default());
         files.replace(&second);
         // The server also checks the files, and may have reloaded them already.
-        assert!(matches!(tls.reload_if_changed(), Reload::Swapped | Reload::Unchanged));
+        assert_matches!(tls.reload_if_changed(), Reload::Swapped | Reload::Unchanged);
         get_page(&mut old).expect("the connection still works");
         let mut new = dial(server.address, &config);
         get_page(&mut new).expect("a page");

@@ -5,6 +5,7 @@ use crate::common::client::{Client, block_on, request_with};
 use crate::common::{TestServer, io_backends};
 use bytes::Bytes;
 use net::ServerConfig;
+use std::assert_matches;
 use std::time::Duration;
 use test_certificates::{Authority, CertificateSpec};
 use tokio_stream::StreamExt;
@@ -390,7 +391,7 @@ fn connections_over_the_limit_get_goaway() {
         let channel = endpoint.connect_lazy();
         let other = Client(tonic::client::Grpc::new(channel));
         let error = other.call("/test.Test/Echo", "x").await.expect_err("over the limit");
-        assert!(matches!(error.code(), Code::Unavailable | Code::Unknown | Code::ResourceExhausted), "{error}");
+        assert_matches!(error.code(), Code::Unavailable | Code::Unknown | Code::ResourceExhausted, "{error}");
         assert!(server.metric("connections_refused_total") >= 1);
         client.call("/test.Test/Echo", "x").await.expect("the first connection still works");
     });

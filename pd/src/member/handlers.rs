@@ -14,6 +14,7 @@ use proto::memberpb::{
 use proto::rpc::{self, CallContext, Inbound, LocalFuture, RawInbound, RawOutbound, Service, Shape, Status};
 use raftstore::LogPosition;
 use raftstore::eraftpb::Message;
+use std::mem::DropGuard;
 use std::rc::Rc;
 
 /// The maximum snapshot size. The state is held in memory, so real snapshots are far smaller.
@@ -113,7 +114,7 @@ impl Members for MembersHandler {
     async fn raft(&self, _cx: CallContext, request: Inbound<RaftBatch>) -> Result<RaftResponse, Status> {
         // A dead process closes its connections at once, so when the stream ends or is cancelled, this member stops
         // referring clients to the sender.
-        let mut sender = scopeguard::guard(None, |sender| {
+        let mut sender = DropGuard::new(None, |sender| {
             if let Some(sender) = sender {
                 self.0.node.borrow_mut().connection_closed(sender);
             }

@@ -44,7 +44,7 @@ impl HttpHandler for RestHandler {
                 return file;
             }
             // TiDB asks for the path under `/pd/api/v1`.
-            if let Some(name) = profile::name(request.path.strip_prefix("/pd/api/v1").unwrap_or(&request.path)) {
+            if let Some(name) = profile::name(request.path.trim_prefix("/pd/api/v1")) {
                 return profile::handle(profile::Process::Pd, name, request.clone()).await;
             }
             let leader = member.leader().map(|leader| leader.id).filter(|leader| *leader != member.own_id());

@@ -18,7 +18,6 @@ use raftstore::RoundTrip;
 use raftstore::eraftpb::Message;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -243,7 +242,7 @@ async fn run(connection: Rc<Connection>, group: u64, own_id: u64, removal: Rc<Re
 }
 
 /// Times health checks, which members of every release answer.
-async fn measure_round_trips(connection: &Connection) -> Infallible {
+async fn measure_round_trips(connection: &Connection) -> ! {
     let health = HealthClient::new(connection.channel.clone());
     loop {
         executor::sleep(PROBE_INTERVAL).await;

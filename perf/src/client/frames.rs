@@ -56,8 +56,8 @@ pub(crate) fn read_u32(bytes: &[u8]) -> u32 {
 
 /// Returns `SETTINGS_INITIAL_WINDOW_SIZE` if this SETTINGS payload sets it.
 pub(crate) fn initial_window(settings: &[u8]) -> Option<i64> {
-    let is_window = |setting: &&[u8]| setting[..2] == [0, 4];
-    let found = settings.chunks_exact(6).rfind(is_window);
+    let is_window = |setting: &&[u8; 6]| setting[..2] == [0, 4];
+    let found = settings.as_chunks().0.iter().rfind(is_window);
     found.map(|setting| i64::from(read_u32(&setting[2..])))
 }
 

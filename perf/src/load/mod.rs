@@ -234,6 +234,8 @@ async fn join(tasks: Vec<Task<Result<()>>>) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use anyhow::anyhow;
 
     use super::*;
@@ -275,7 +277,7 @@ mod tests {
             let stopped = executor::timeout(Duration::from_secs(10), load.stop());
             stopped.await.map_err(|_| "stop timed out")
         });
-        assert!(matches!(ended, Ok(Ok(()))), "{ended:?}");
+        assert_matches!(ended, Ok(Ok(())));
     }
 
     struct Slow(Duration);

@@ -6,7 +6,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 use std::time::Duration;
@@ -152,7 +151,7 @@ impl Pace {
 }
 
 impl OpenLoop {
-    async fn drive(&self) -> Infallible {
+    async fn drive(&self) -> ! {
         if self.wait_mode == WaitMode::Sleep {
             let Err(error) = self.sleep_loop().await;
             eprintln!("the generator's timer failed, falling back to busy-waiting: {error}");
@@ -164,7 +163,7 @@ impl OpenLoop {
         }
     }
 
-    async fn sleep_loop(&self) -> std::io::Result<Infallible> {
+    async fn sleep_loop(&self) -> std::io::Result<!> {
         let timer = Timer::new()?;
         loop {
             let soonest = executor::now() + MIN_SLEEP;

@@ -1,7 +1,7 @@
 //! The Zipf distribution: rank `k`, counted from 1, has a probability proportional to `1 / k^s`.
 
 use base::Prng;
-use rand::RngCore;
+use rand::TryRng;
 use rand_distr::Distribution as _;
 
 /// The exponent that YCSB uses.
@@ -30,17 +30,20 @@ impl Zipf {
 /// Lets `rand_distr` sample from the seeded [`Prng`].
 struct RngAdapter<'a>(&'a mut Prng);
 
-impl RngCore for RngAdapter<'_> {
-    fn next_u32(&mut self) -> u32 {
-        (self.0.next_u64() >> 32) as u32
+impl TryRng for RngAdapter<'_> {
+    type Error = !;
+
+    fn try_next_u32(&mut self) -> Result<u32, !> {
+        Ok((self.0.next_u64() >> 32) as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        self.0.next_u64()
+    fn try_next_u64(&mut self) -> Result<u64, !> {
+        Ok(self.0.next_u64())
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), !> {
         self.0.fill(out);
+        Ok(())
     }
 }
 

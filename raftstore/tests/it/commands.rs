@@ -1,5 +1,7 @@
 //! Compares the command codec with the generated prost messages, and feeds it corrupt input.
 
+use std::assert_matches;
+
 use base::Prng;
 use bytes::Bytes;
 use prost::Message;
@@ -218,7 +220,7 @@ fn inapplicable_commands_return_a_specific_error() {
     put.put.as_mut().expect("a put").cf = "raft".into();
     assert_eq!(decode_requests(vec![put.clone()]), Err(DecodeError::UnknownCf("raft".into())));
     put.cmd_type = CmdType::Delete as i32;
-    assert!(matches!(decode_requests(vec![put]), Err(DecodeError::Malformed(_))));
+    assert_matches!(decode_requests(vec![put]), Err(DecodeError::Malformed(_)));
     let headless = RaftCmdRequest { requests: vec![kind(CmdType::Get)], ..Default::default() };
     assert_eq!(Command::decode(&entry(headless.encode_to_vec())), Err(DecodeError::Malformed("no header")));
     // TiKV's SimpleWrite encoding, which its raftstore v1 cannot apply either.

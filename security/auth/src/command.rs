@@ -202,7 +202,7 @@ fn lacks_rows_of_index(spans: &Spans, key: &[u8]) -> bool {
         let Some(prefix @ [.., b'_', b'i']) = key.get(..at + TABLE_PREFIX_LEN).filter(|key| key[at] == b't') else {
             return false;
         };
-        let [start, end] = [b'r', b's'].map(|last| {
+        let [start, end] = b"rs".map(|last| {
             let mut bound = [last; KEYSPACE_LEN + TABLE_PREFIX_LEN];
             bound[..prefix.len() - 1].copy_from_slice(&prefix[..prefix.len() - 1]);
             bound

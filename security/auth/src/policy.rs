@@ -99,6 +99,8 @@ impl Policy {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// Every later release must read this.
@@ -109,6 +111,6 @@ mod tests {
         let policy = Policy::decode(Some(FORMAT_1.as_bytes())).expect("format 1");
         assert_eq!(policy.roles["shop"][1], Grant { access: Access::Read, keyspace: None, prefix: b"t\xff".into() });
         assert_eq!(policy.encode(), FORMAT_1.as_bytes());
-        assert!(matches!(Policy::decode(Some(br#"{"format":2,"policy":[]}"#)), Err(PolicyError::Format(2))));
+        assert_matches!(Policy::decode(Some(br#"{"format":2,"policy":[]}"#)), Err(PolicyError::Format(2)));
     }
 }

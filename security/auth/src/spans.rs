@@ -82,7 +82,7 @@ pub(crate) fn of_key(key: impl AsRef<[u8]>) -> Span {
 /// Returns the raw and the transactional keys of an API V2 keyspace that start with `prefix`.
 pub(crate) fn of_keyspace(id: u32, prefix: &[u8]) -> [Span; 2] {
     let (start, end) = of_prefix(prefix);
-    [b'r', b'x'].map(|mode| {
+    b"rx".map(|mode| {
         let first = u32::from(mode) << 24 | id & 0xFF_FFFF;
         let inside = |key: &[u8]| [&first.to_be_bytes(), key].concat();
         // Clients end an unbounded range at the four bytes of the next keyspace.

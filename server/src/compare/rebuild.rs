@@ -240,6 +240,8 @@ impl Comparer {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -250,8 +252,8 @@ mod tests {
             (1..).zip(["b", "a", "a"]).map(|(store, hash)| ReplicaHash { store, hash: hash.into(), keys: 1 });
         let record = Difference::among(&whole, replicas.collect()).expect("a difference");
         let choice = Choice { whole, store: 1, from: Some(2), found: None };
-        assert!(matches!(choice.apply(&record, &choice.whole, &[1]), Err(RebuildError::NoSource(2))));
-        assert!(matches!(choice.apply(&record, &choice.whole, &[1, 3]), Ok(Some(_))));
+        assert_matches!(choice.apply(&record, &choice.whole, &[1]), Err(RebuildError::NoSource(2)));
+        assert_matches!(choice.apply(&record, &choice.whole, &[1, 3]), Ok(Some(_)));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::mem::DropGuard;
 use std::time::Duration;
 
 use backup_log::{Checkpoints, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, LOCK_NOTICE, seal, unseal};
@@ -90,7 +91,7 @@ impl Advancer<'_> {
 
     async fn advance(&self) {
         let (run, mut checkpoints, mut written) = (self.run, Checkpoints::default(), 0);
-        let _clear = scopeguard::guard((), |()| {
+        let _clear = DropGuard::new((), |()| {
             run.set_failure(Activity::Checkpoint, None);
             run.set_delay(Activity::Checkpoint, None);
         });

@@ -4,6 +4,7 @@
 //! those checkpoints. A step that fails is repeated with the same bytes, so a late attempt changes nothing.
 
 use std::cell::RefCell;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ pub(super) async fn run(run: &Run<'_>) {
         run.current().checkpoint,
         run.task.is_native(),
     );
-    let recorder = &*scopeguard::guard(recorder, |recorder| recorder.stop());
+    let recorder = &*DropGuard::new(recorder, |recorder| recorder.stop());
     let next = FlushId { writer, number: 0 };
     let flusher = Flusher { run, recorder, keys: Arc::new(keys), next, highest: 0, skipped_until: 0 };
     let observe = async {

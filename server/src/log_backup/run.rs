@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -119,7 +120,7 @@ impl<'a> Run<'a> {
 
     /// Repeats `attempt` until it succeeds. The task never gives up, so it outlasts any outage.
     pub(super) async fn retry<T>(&self, activity: Activity, attempt: impl AsyncFn() -> Outcome<T>) -> T {
-        let (mut backoff, _clear) = (Backoff::default(), scopeguard::guard((), |()| self.set_failure(activity, None)));
+        let (mut backoff, _clear) = (Backoff::default(), DropGuard::new((), |()| self.set_failure(activity, None)));
         loop {
             match Box::pin(attempt()).await {
                 Ok(value) => return value,

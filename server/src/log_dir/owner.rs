@@ -108,6 +108,8 @@ pub(super) async fn check_free(data_dir: &Path, ident: Option<&NodeIdent>, dir: 
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const NODE: &str = r#"{"format":5,"level":2,"cluster_id":7,"store_id":1,"api":"V1","shards":1,"starts":3,
@@ -129,12 +131,12 @@ mod tests {
 
     #[test]
     fn each_mismatch_has_its_own_error() {
-        assert!(matches!(check(":7", ":8"), Err(LogDirError::Foreign { cluster: 8, .. })));
-        assert!(matches!(check("store_id\":1", "store_id\":2"), Err(LogDirError::Foreign { store: 2, .. })));
-        assert!(matches!(check("11", "12"), Err(LogDirError::Superseded { .. })));
-        assert!(matches!(check("20", "19"), Err(LogDirError::StaleLogs { .. })));
-        assert!(matches!(check("20", "22"), Err(LogDirError::StaleData { .. })));
-        assert!(matches!(check(":3", ":4"), Err(LogDirError::StaleData { .. })));
-        assert!(matches!(check("format\":1", "format\":2"), Err(LogDirError::Unreadable { .. })));
+        assert_matches!(check(":7", ":8"), Err(LogDirError::Foreign { cluster: 8, .. }));
+        assert_matches!(check("store_id\":1", "store_id\":2"), Err(LogDirError::Foreign { store: 2, .. }));
+        assert_matches!(check("11", "12"), Err(LogDirError::Superseded { .. }));
+        assert_matches!(check("20", "19"), Err(LogDirError::StaleLogs { .. }));
+        assert_matches!(check("20", "22"), Err(LogDirError::StaleData { .. }));
+        assert_matches!(check(":3", ":4"), Err(LogDirError::StaleData { .. }));
+        assert_matches!(check("format\":1", "format\":2"), Err(LogDirError::Unreadable { .. }));
     }
 }

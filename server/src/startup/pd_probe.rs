@@ -1,6 +1,5 @@
 //! Explains in the log why a starting node has not found PD's leader yet.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -15,7 +14,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Logs the state of each PD endpoint at intervals, until it is cancelled.
-pub(super) async fn report_endpoints(config: &NodeConfig) -> Infallible {
+pub(super) async fn report_endpoints(config: &NodeConfig) -> ! {
     executor::sleep(FIRST_REPORT_AFTER).await;
     loop {
         join_all(config.pd.iter().map(|endpoint| report(config, endpoint))).await;

@@ -41,7 +41,7 @@ impl SafePoints {
             return self.for_key(start);
         }
         let has_keys_of = |id: u32| {
-            [b'r', b'x'].into_iter().any(|mode| {
+            b"rx".iter().any(|&mode| {
                 let first = u32::from(mode) << 24 | id;
                 let bounds = [first, first + 1].map(|bound| mvcc::txn::key::encode(&bound.to_be_bytes()));
                 base::keys::overlaps(&bounds[0], &bounds[1], start, end)
@@ -58,7 +58,7 @@ impl SafePoints {
     /// Cuts the encoded range `[start, end)` at the bounds of `keyspaces`, so that each part has one safe point.
     pub fn split_range(&self, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
         let mut bounds = vec![Bytes::copy_from_slice(start)];
-        for mode in [b'r', b'x'] {
+        for mode in *b"rx" {
             let firsts = self.keyspaces.keys().map(|id| u32::from(mode) << 24 | id);
             let prefixes = firsts.flat_map(|first| [first, first + 1]).map(u32::to_be_bytes);
             let near = prefixes.filter(|prefix| prefix[..] >= start[..start.len().min(4)]);

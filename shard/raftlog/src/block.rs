@@ -120,8 +120,8 @@ pub(crate) fn unescape(payload: Bytes, length: u32, escapes: u32) -> Option<Byte
     }
     let trailer = payload.get(end.next_multiple_of(4)..body_len(length, escapes))?;
     let mut records = payload[..end].to_vec();
-    for unit in trailer.chunks_exact(4) {
-        let unit = u32::from_le_bytes(unit.try_into().ok()?) as usize;
+    for unit in trailer.as_chunks().0 {
+        let unit = u32::from_le_bytes(*unit) as usize;
         let at = unit.checked_mul(UNIT)?.checked_sub(HEADER)?;
         records.get_mut(at..at + 4)?.copy_from_slice(&MAGIC);
     }

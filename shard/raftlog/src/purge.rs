@@ -6,6 +6,8 @@
 
 #![allow(clippy::await_holding_refcell_ref, reason = "each borrow is dropped by hand before its await")]
 
+use std::mem::DropGuard;
+
 use std::io;
 
 use base::RegionId;
@@ -75,7 +77,7 @@ impl<D: Disk> RaftLog<D> {
         if self.is_purging.replace(true) {
             return Ok(stats);
         }
-        scopeguard::defer!(self.is_purging.set(false));
+        let _purging = DropGuard::new((), |()| self.is_purging.set(false));
         self.state.borrow().check()?;
         stats.segments_freed += self.free_segments().await?;
         // Each round frees a segment. More rounds than segments would only rewrite what this call has written.

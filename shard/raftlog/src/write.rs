@@ -4,6 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::mem::DropGuard;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
@@ -458,11 +459,11 @@ impl<D: Disk> RaftLog<D> {
         self.assign_files(reserve).await?;
         let (writes, blocks, sequence) = self.state.borrow_mut().plan(self.shard.0);
         // The durable state is unknown after a cancelled write.
-        let failure = scopeguard::guard(&self.state, |state| {
+        let failure = DropGuard::new(&self.state, |state| {
             state.borrow_mut().fail("a commit was cancelled during its write".to_owned());
         });
         let written = self.execute_writes(writes).await;
-        scopeguard::ScopeGuard::into_inner(failure);
+        DropGuard::dismiss(failure);
         let mut state = self.state.borrow_mut();
         let (bytes, writes) = written.map_err(|error| state.fail(error.to_string()))?;
         if state.is_encrypted {

@@ -190,6 +190,8 @@ impl PeerState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use raftstore::command::{CfName, Header, WriteOp};
 
     use super::*;
@@ -225,7 +227,7 @@ mod tests {
         replies.add(Responder { sender: second, retry: Retry::Safe, grouped: 0 });
         replies.respond(Err(RegionError::StaleCommand));
         for receiver in [&mut one, &mut other] {
-            assert!(matches!(receiver.try_recv(), Ok(Some(Err(RegionError::StaleCommand)))));
+            assert_matches!(receiver.try_recv(), Ok(Some(Err(RegionError::StaleCommand))));
         }
     }
 
@@ -237,9 +239,9 @@ mod tests {
         assert!(!replies.has_unsafe());
         replies.add(Responder { sender: second, retry: Retry::Unsafe { until: Instant::default() }, grouped: 0 });
         let left = replies.abandon(|retry| retry == Retry::Safe).expect("the raw write keeps waiting");
-        assert!(matches!(safe.try_recv(), Ok(Some(Err(RegionError::Undetermined)))));
+        assert_matches!(safe.try_recv(), Ok(Some(Err(RegionError::Undetermined))));
         assert!(matches!(raw.try_recv(), Ok(None)) && left.has_unsafe());
         assert!(left.abandon(|_| true).is_none());
-        assert!(matches!(raw.try_recv(), Ok(Some(Err(RegionError::Undetermined)))));
+        assert_matches!(raw.try_recv(), Ok(Some(Err(RegionError::Undetermined))));
     }
 }

@@ -26,7 +26,7 @@ pub fn record_bound(
     ts: TimeStamp,
     blind_writes: usize,
 ) -> Option<RecordBound> {
-    let region = Some(RegionId(read.region.id)).filter(|_| read.shard == shard.ctx.id)?;
+    let region = (read.shard == shard.ctx.id).then_some(RegionId(read.region.id))?;
     let floor = shard.write_times().floor(region);
     if floor.is_none_or(|floor| matches!(floor, Floor::Unknown(retry_at) if retry_at <= executor::now())) {
         if blind_writes >= shard.ctx.config.floor_blind_writes_min {

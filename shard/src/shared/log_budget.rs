@@ -70,7 +70,7 @@ impl LogBudget {
         let interval = 1_000_000_000_u64.checked_div(fixed_rate).or_else(automatic)?;
         let start = |next: u64| next.clamp(now.0, (now + WAIT_MAX).0);
         let next =
-            self.next_write.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |next| Some(start(next) + interval));
+            self.next_write.try_update(Ordering::Relaxed, Ordering::Relaxed, |next| Some(start(next) + interval));
         next.ok().map(|next| Instant(start(next))).filter(|start| *start > now)
     }
 

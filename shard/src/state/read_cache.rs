@@ -140,7 +140,7 @@ impl ReadCache {
 
     /// Returns the newest timestamp among the write records of `keys`, if recent reads have seen that of each key.
     pub(crate) fn newest_ts(&self, ctx: &ShardContext, read: &RegionRead, keys: &[Bytes]) -> Option<TimeStamp> {
-        let (rows, sequence) = (self.rows(), Some(read.snapshot.sequence()).filter(|_| read.shard == ctx.id)?);
+        let (rows, sequence) = (self.rows(), (read.shard == ctx.id).then_some(read.snapshot.sequence())?);
         keys.iter().try_fold(TimeStamp::ZERO, |newest, key| Some(newest.max(rows.newest_ts(sequence, key)?)))
     }
 

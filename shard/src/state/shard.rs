@@ -205,7 +205,7 @@ impl Shard {
 
     /// Like [`find_row`](Self::find_row), without a copy. Drop the row before an await, and before caching another.
     pub fn borrow_row(&self, read: &RegionRead, kind: KeyKind, key: &[u8]) -> Option<Row<Ref<'_, [u8]>>> {
-        let (sequence, mut time) = (Some(read.snapshot.sequence()).filter(|_| read.shard == self.ctx.id)?, 0);
+        let (sequence, mut time) = ((read.shard == self.ctx.id).then_some(read.snapshot.sequence())?, 0);
         let value = Ref::filter_map(self.read_cache.rows(), |rows| {
             rows.get(sequence, kind, key).inspect(|row| time = row.time).map(|row| row.value)
         });

@@ -85,7 +85,8 @@ impl ReadyBatch {
     pub(crate) fn take_dirty(&mut self) -> Vec<RegionId> {
         self.dirty.sort_unstable();
         self.dirty.dedup();
-        self.dirty.drain(..).collect()
+        // Unlike `mem::take`, this keeps the capacity for the next round.
+        self.dirty.split_off(0)
     }
 
     pub(crate) fn add_record(&mut self, record: Record) {

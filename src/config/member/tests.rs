@@ -1,5 +1,7 @@
 //! Tests of a PD member's file and flags.
 
+use std::assert_matches;
+
 use clap::Parser as _;
 
 use super::*;
@@ -90,10 +92,8 @@ fn a_file_of_pd_sets_the_member_and_the_new_cluster() {
     );
     assert_eq!(json!(server.initial_settings), json!([["location-labels", ["dc"]], ["leader-schedule-limit", 9]]));
     assert_eq!(notes.ignored, ["dashboard.internal-proxy", "lease", "schedule.schedulers"]);
-    assert!(
-        matches!(&notes.warnings[..], [warning] if warning.contains("witness-schedule-limit has no effect")),
-        "{notes:?}"
-    );
+    assert_matches!(&notes.warnings[..], [warning] if warning.contains("witness-schedule-limit has no effect"),
+        "{notes:?}");
 
     let (_layer, log) = LogFilter::new(tracing_subscriber::EnvFilter::new("info"));
     let process = config.process(log);

@@ -118,7 +118,7 @@ pub fn client(
 ) -> Arc<ClientConfig> {
     let mut trusted = RootCertStore::empty();
     trusted.add(CertificateDer::from_pem_slice(ca.as_bytes()).expect("PEM")).expect("an authority");
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
         .with_protocol_versions(versions)
         .expect("a version")
         .with_root_certificates(trusted);

@@ -83,9 +83,9 @@ async fn check(disk: &MemoryDisk, engine: &EngineState) -> bool {
 }
 
 fn engine_state(block: &Block<'_>) -> EngineState {
-    let peer = |bytes: &[u8]| (RegionId(bytes[0].into()), (PeerId(bytes[1].into()), bytes[2].into()));
+    let peer = |bytes: &[u8; 3]| (RegionId(bytes[0].into()), (PeerId(bytes[1].into()), bytes[2].into()));
     EngineState {
-        peers: block.bytes.chunks_exact(3).take(4).map(peer).collect(),
+        peers: block.bytes.as_chunks().0.iter().take(4).map(peer).collect(),
         last_event: block.options.into(),
         ahead_of: (block.options % 8 == 7).then_some(1),
     }

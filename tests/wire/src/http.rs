@@ -81,8 +81,8 @@ pub(crate) fn exchange(
         let [ca, own] = [ca, &identity.certificate].map(|pem| Certificate::from_pem(pem.as_bytes()));
         let own = ClientCert::new_with_certs(&[own?], PrivateKey::from_pem(identity.key.as_bytes())?);
         let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[ca?])).client_cert(Some(own));
-        let ring = rustls::crypto::ring::default_provider();
-        config = config.tls_config(tls.unversioned_rustls_crypto_provider(ring.into()).build());
+        let provider = rustls::crypto::aws_lc_rs::default_provider();
+        config = config.tls_config(tls.unversioned_rustls_crypto_provider(provider.into()).build());
     }
     let agent = config.timeout_global(Some(Duration::from_secs(60))).build().new_agent();
     let url = format!("{}://{address}{}", if tls.is_some() { "https" } else { "http" }, request.uri());

@@ -103,7 +103,7 @@ pub struct DevOptions {
     pub flags: Vec<String>,
 }
 
-/// Returns the path of the `basalt` binary: `BASALT_BIN`, or else under `BASALT_TARGET_DIR` or next to the test program.
+/// Returns the path of the `basalt` binary: `BASALT_BIN`, or else that of `make build`, under `BASALT_TARGET_DIR`.
 ///
 /// # Panics
 /// If the binary is missing.
@@ -111,15 +111,8 @@ pub fn binary() -> PathBuf {
     if let Some(chosen) = std::env::var_os("BASALT_BIN").filter(|path| !path.is_empty()) {
         return std::fs::canonicalize(chosen).expect("BASALT_BIN names a file");
     }
-    let own = std::env::current_exe().expect("the path of this program");
-    let is_below = |dir: &Path| dir.ends_with("deps") || dir.ends_with("examples");
-    let dir = own.parent().and_then(|dir| if is_below(dir) { dir.parent() } else { Some(dir) });
-    let dir = dir.expect("a directory");
-    // With a separate build directory, tests stay there and only final programs reach the target directory.
-    let binary = match std::env::var_os("BASALT_TARGET_DIR") {
-        Some(target) => Path::new(&target).join(dir.file_name().expect("a profile")).join("basalt"),
-        None => dir.join("basalt"),
-    };
+    let target = std::env::var_os("BASALT_TARGET_DIR").unwrap_or_else(|| "../../target".into());
+    let binary = std::path::absolute(Path::new(&target).join("release/basalt")).expect("the current directory");
     assert!(binary.exists(), "{} is missing: run `make build` first", binary.display());
     binary
 }

@@ -1,10 +1,10 @@
 //! Checks the settings of Azure Blob Storage, and selects the credentials.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use object_store::azure::{AzureAccessKey, AzureCredential, split_sas};
 use proto::backup::{AzureBlobStorage, AzureCustomerKey};
-use ring::digest::{SHA256, digest};
 use url::Url;
 
 use super::identity;

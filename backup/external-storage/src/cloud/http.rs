@@ -51,8 +51,6 @@ impl Connector {
     /// Like [`new`](Self::new), with connections of its own.
     pub(crate) fn unshared(endpoint: &Url) -> Result<Connector> {
         let is_direct = is_direct(endpoint);
-        // This fails only if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let client = client_builder(is_direct).build().or_else(|error| {
             tracing::warn!(%error, "cannot load the system's CA certificates; only http endpoints will work");
             client_builder(is_direct).tls_certs_only([]).build()

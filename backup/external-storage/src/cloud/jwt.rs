@@ -1,9 +1,9 @@
 //! Signed JSON web tokens, with which a process proves that it has a private key.
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64_URL;
-use ring::rand::SystemRandom;
-use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
@@ -33,7 +33,7 @@ impl Jwt {
         (claims["iat"], claims["exp"]) = (now.into(), (now + LIFETIME_S).into());
         claims["jti"] = hex::encode(random_iv()?).into();
         let message = [&self.header, &claims].map(|part| BASE64_URL.encode(part.to_string())).join(".");
-        let mut signature = vec![0; key.public().modulus_len()];
+        let mut signature = vec![0; key.public_modulus_len()];
         key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), message.as_bytes(), &mut signature)
             .map_err(Error::invalid)?;
         Ok(format!("{message}.{}", BASE64_URL.encode(signature)))
@@ -46,5 +46,5 @@ fn key_pair(pem: &str) -> Result<RsaKeyPair> {
         Ok(PrivateKeyDer::Pkcs1(key)) => RsaKeyPair::from_der(key.secret_pkcs1_der()).ok(),
         _ => None,
     };
-    pair.ok_or_else(|| Error::invalid("the private key must be an unencrypted RSA key of 2048 to 4096 bits, in PEM"))
+    pair.ok_or_else(|| Error::invalid("the private key must be an unencrypted RSA key of 2048 to 8192 bits, in PEM"))
 }

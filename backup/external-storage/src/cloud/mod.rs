@@ -136,8 +136,7 @@ impl Backend for Prefixed {
         let (prefix, span) = (self.prefix.clone(), span.clone());
         let directory = format!("{prefix}{}", span.directory);
         let after = (!span.after.is_empty()).then(|| format!("{directory}{}", span.after));
-        let relative =
-            move |Entry { name, size }| Entry { name: name.strip_prefix(&prefix).unwrap_or(&name).into(), size };
+        let relative = move |Entry { name, size }| Entry { name: name.trim_prefix(&prefix).into(), size };
         let entries = self.bucket.list(&directory, after.as_deref())?.map(move |entry| entry.map(&relative));
         Ok(Box::new(entries.take_while(move |entry| !entry.as_ref().is_ok_and(|entry| span.ends_before(&entry.name)))))
     }

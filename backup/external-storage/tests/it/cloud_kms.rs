@@ -1,5 +1,6 @@
 //! The KMS of Google and Azure, against a mock on loopback whose keys have versions.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU16, Ordering::SeqCst};
 
@@ -131,9 +132,9 @@ fn a_key_outlasts_throttling_and_a_rotation_and_no_other_key_opens_it() {
             }
             site.keys.next_status.store(403, SeqCst);
             let denied = kms.decrypt(&stored);
-            assert!(matches!(&denied, Err(KmsError::AccessDenied(why)) if !why.contains(SECRET)), "{denied:?}");
+            assert_matches!(&denied, Err(KmsError::AccessDenied(why)) if !why.contains(SECRET));
             site.keys.next_status.store(404, SeqCst);
-            assert!(matches!(kms.generate_data_key(), Err(KmsError::KeyUnusable(_))), "{vendor}");
+            assert_matches!(kms.generate_data_key(), Err(KmsError::KeyUnusable(_)), "{vendor}");
         }
     });
 }
@@ -144,7 +145,7 @@ fn a_damaged_response_of_google_is_refused() {
         let site = Site::start();
         let (_, wrapped) = site.kms("gcp", "a").generate_data_key().expect("a key");
         site.keys.next_status.store(DAMAGED, SeqCst);
-        assert!(matches!(site.kms("gcp", "a").decrypt(&wrapped), Err(KmsError::Unreachable(_))));
+        assert_matches!(site.kms("gcp", "a").decrypt(&wrapped), Err(KmsError::Unreachable(_)));
     });
 }
 
@@ -179,9 +180,9 @@ fn azure_takes_a_certificate_and_no_machine_identity_for_another_server() {
             Kms::new(&config)?.generate_data_key().map(drop)
         };
         assert_eq!(with(&|azure| azure.client_certificate_path = site.tokens.file("client.pem", &pem)), Ok(()));
-        assert!(matches!(with(&|azure| azure.client_secret.clear()), Err(KmsError::AccessDenied(_))));
+        assert_matches!(with(&|azure| azure.client_secret.clear()), Err(KmsError::AccessDenied(_)));
         let refused = with(&|azure| azure.client_certificate_password = SECRET.into());
-        assert!(matches!(refused, Err(KmsError::Invalid(why)) if why.contains("openssl pkcs12")));
+        assert_matches!(refused, Err(KmsError::Invalid(why)) if why.contains("openssl pkcs12"));
         let [(request, _)] = &site.tokens.state().grants[..] else { panic!("not one request for a token") };
         let [header, claims] = verify(&request.form("client_assertion").expect("an assertion"), &pem);
         assert!(

@@ -1,5 +1,6 @@
 //! The KMS client against a scripted server on loopback, without a core. `test_log_kms.py` tests it against moto.
 
+use std::assert_matches;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
 use std::thread::JoinHandle;
@@ -94,7 +95,7 @@ fn a_server_that_hangs_up_is_unreachable() {
     let kms = config(format!("http://{}", listener.local_addr().expect("an address")));
     std::thread::spawn(move || listener.incoming().for_each(drop));
     let error = kms.generate_data_key().expect_err("no response");
-    assert!(matches!(&error, KmsError::Unreachable(why) if why.contains(&kms.endpoint)), "{error}");
+    assert_matches!(&error, KmsError::Unreachable(why) if why.contains(&kms.endpoint), "{error}");
 }
 
 #[test]
@@ -106,6 +107,6 @@ fn bad_settings_are_refused_before_any_request() {
         (KmsConfig { endpoint: valid.endpoint.replace("http", "ftp"), ..valid }, "the KMS endpoint must be"),
     ] {
         let error = kms.generate_data_key().expect_err(expected);
-        assert!(matches!(&error, KmsError::Invalid(why) if why.contains(expected)), "{error}");
+        assert_matches!(&error, KmsError::Invalid(why) if why.contains(expected), "{error}");
     }
 }

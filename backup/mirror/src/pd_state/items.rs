@@ -74,7 +74,7 @@ async fn try_copy<T: Item>(source: &Side, target: &Side) -> Result<Vec<String>> 
     let Some(wanted) = list(source).await? else { return Ok(Vec::new()) };
     let Some(present) = present else {
         let warning = format!("the PD of {target} has no {kind}s, so it lacks {} of {source}", wanted.len());
-        return Ok(Some(warning).filter(|_| !wanted.is_empty()).into_iter().collect());
+        return Ok((!wanted.is_empty()).then_some(warning).into_iter().collect());
     };
     let (mut changes, mut warnings) = (Vec::new(), Vec::new());
     let names: BTreeSet<&str> = wanted.keys().chain(present.keys()).map(String::as_str).collect();

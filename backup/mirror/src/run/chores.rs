@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use base::TimeStamp;
@@ -22,7 +21,7 @@ pub(super) fn shorten(mut text: String) -> String {
 }
 
 /// Keeps the claim, and shows what holds the feeds up.
-pub(super) async fn beat(session: &Session<'_>, obstacle: &RefCell<Option<String>>) -> Result<Infallible> {
+pub(super) async fn beat(session: &Session<'_>, obstacle: &RefCell<Option<String>>) -> Result<!> {
     loop {
         executor::sleep(HEARTBEAT_INTERVAL).await;
         let change = |record: MirrorRecord| MirrorRecord {
@@ -44,7 +43,7 @@ pub(super) async fn hold(side: &Side, record: &MirrorRecord, ts: u64, now: u64) 
 
 /// Moves the GC holds, and tells the primary of the progress. A hold is renewed only when it moves, so that one of a
 /// mirror that stands still expires.
-pub(super) async fn hold_gc(session: &Session<'_>) -> Result<Infallible> {
+pub(super) async fn hold_gc(session: &Session<'_>) -> Result<!> {
     let (source, target, mut held) = (session.source, session.writer.side, (0, 0));
     loop {
         let (now, record, primary) = (source.timestamp().await?, session.record(), session.primary.borrow().clone());
@@ -81,7 +80,7 @@ fn own_position(target: &Side, record: &MirrorRecord) -> u64 {
 }
 
 /// Copies PD's state and the safe points. A failure is only reported, since the data does not depend on it.
-pub(super) async fn copy_pd_state(session: &Session<'_>) -> Result<Infallible> {
+pub(super) async fn copy_pd_state(session: &Session<'_>) -> Result<!> {
     let (source, target, mut reported) = (session.source, session.writer.side, BTreeSet::new());
     loop {
         let round = async {

@@ -4,7 +4,6 @@
 //! order, and only up to a limit that the publisher sets.
 
 use std::cell::{Cell, RefCell};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use base::Instant;
@@ -67,11 +66,11 @@ impl<'a> Follower<'a> {
         executor::timeout(timeout, wait).await.ok()
     }
 
-    pub(super) async fn run(&self) -> Result<Infallible> {
+    pub(super) async fn run(&self) -> Result<!> {
         select_all(self.feeds.iter().map(|(range, written)| Box::pin(self.follow(range, written)))).await.0
     }
 
-    async fn follow(&self, range: &KeyRange, written: &Cell<u64>) -> Result<Infallible> {
+    async fn follow(&self, range: &KeyRange, written: &Cell<u64>) -> Result<!> {
         let (source, is_sorted) = (self.session.source, self.session.writer.side.is_tikv);
         let options = FeedOptions {
             range: range.clone(),

@@ -4,7 +4,6 @@
 //! that were closed before it are in the list that is read after it.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use base::Instant;
@@ -37,7 +36,7 @@ struct Publisher<'a> {
     has_published: bool,
 }
 
-pub(super) async fn run(session: &Session<'_>, follower: &Follower<'_>) -> Result<Infallible> {
+pub(super) async fn run(session: &Session<'_>, follower: &Follower<'_>) -> Result<!> {
     let (copy, generation) = (Copy::new(session), (0, executor::now()));
     let mut publisher = Publisher { session, follower, copy, gaps: BTreeMap::new(), generation, has_published: false };
     let mut must_read = false;

@@ -10,7 +10,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use backup::Progress;
@@ -124,7 +123,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    pub(super) async fn run(&self) -> Result<Infallible> {
+    pub(super) async fn run(&self) -> Result<!> {
         let obstacle = RefCell::default();
         let work = async {
             Box::pin(self.prepare()).await?;

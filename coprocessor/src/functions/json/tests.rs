@@ -11,7 +11,7 @@ fn run(sig: Sig, args: &[&str]) -> String {
     let args = args.iter().zip(&documents).map(|(text, document)| match document {
         Ok(document) => (field(SqlType::Json), Value::Json(document.as_ref())),
         Err(_) if *text == "NULL" => (field(SqlType::Null), Value::Null),
-        Err(_) => string(text.strip_prefix('\'').unwrap_or(text)),
+        Err(_) => string(text.trim_prefix('\'')),
     });
     call(sig, field(SqlType::Json), &args.collect::<Vec<_>>())
 }

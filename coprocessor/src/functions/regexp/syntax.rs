@@ -118,7 +118,7 @@ impl<'a> Translator<'a> {
             return Ok(false);
         }
         let name = &rest[..rest.len() - behind.len()];
-        if !NAMES.split(' ').any(|known| known == name.strip_prefix('^').unwrap_or(name)) {
+        if !NAMES.split(' ').any(|known| known == name.trim_prefix('^')) {
             return Err(INVALID_RANGE);
         }
         self.copy(name.len() + "[::]".len());

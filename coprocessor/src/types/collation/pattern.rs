@@ -50,8 +50,7 @@ impl Pattern {
         match &self.0 {
             Matcher::Exact(bytes) => text == bytes,
             Matcher::Parts { prefix, middle, suffix } => {
-                let inner = text.strip_prefix(&prefix[..]).and_then(|rest| rest.strip_suffix(&suffix[..]));
-                inner.is_some_and(|inner| contains_in_order(inner, middle))
+                text.strip_circumfix(&prefix[..], &suffix[..]).is_some_and(|inner| contains_in_order(inner, middle))
             }
             Matcher::Tokens { tokens, order } => match_tokens(tokens, *order, text, interrupt),
         }

@@ -2,7 +2,7 @@
 
 use std::ops::Neg;
 
-use super::wide::{Wide, digit_count, power, rescale, room_after};
+use super::wide::{Wide, ZERO, digit_count, power, rescale, room_after};
 use super::{DIGITS_MAX, Decimal, Operator, POWERS, WORD_DIGITS, append_zeros, multiply, padded};
 
 /// A product carries one more digit than can be displayed.
@@ -184,16 +184,16 @@ impl Decimal {
     pub fn largest(precision: u8, scale: u8) -> Decimal {
         let int_digits = precision.saturating_sub(scale).min(DIGITS_MAX);
         let scale = scale.min(DIGITS_MAX - padded(int_digits));
-        Decimal::from_wide(power(int_digits + scale) - Wide::ONE, scale, scale)
+        Decimal::from_wide(power(int_digits + scale) - power(0), scale, scale)
     }
 }
 
 /// Removes the last `count` digits, rounding half away from zero or else toward zero.
 pub(super) fn drop_digits(coefficient: Wide, count: u8, half_up: bool) -> Wide {
     if count > digit_count(coefficient) {
-        return Wide::ZERO;
+        return ZERO;
     }
-    let half = if half_up { coefficient.signum() * (power(count) >> 1u32) } else { Wide::ZERO };
+    let half = if half_up { coefficient.signum() * (power(count) >> 1u32) } else { ZERO };
     (coefficient + half) / power(count)
 }
 

@@ -5,6 +5,8 @@
 
 use std::ops::{Add, Mul};
 
+use bnum::cast::CastFrom;
+
 use super::digits::{Digits, groups, unit};
 use super::wide::Wide;
 use super::{DIGITS_MAX, Decimal, Inexact, POWERS, WORD_DIGITS, padded};
@@ -80,7 +82,7 @@ impl Decimal {
         chunk[..4].copy_from_slice(&[int_digits, self.scale, self.display_scale, self.is_negative().into()]);
         let len = usize::from((padded(int_digits) + padded(self.scale)) / WORD_DIGITS);
         let (mut digits, mut padding) = (Digits::new(&self), padded(self.scale) - self.scale);
-        for word in chunk[4..].chunks_exact_mut(4).take(len).rev() {
+        for word in chunk[4..].as_chunks_mut::<4>().0.iter_mut().take(len).rev() {
             word.copy_from_slice(&(digits.pop(WORD_DIGITS - padding) * unit(padding) as u32).to_le_bytes());
             padding = 0;
         }
@@ -136,14 +138,14 @@ fn decode_long(payload: &[u8]) -> Option<Decimal> {
     Some(if payload[2] < 0x80 { -value } else { value })
 }
 
-fn read_magnitude<T: From<u32> + Add<Output = T> + Mul<Output = T>>(payload: &[u8]) -> Option<T> {
+fn read_magnitude<T: CastFrom<u32> + Add<Output = T> + Mul<Output = T>>(payload: &[u8]) -> Option<T> {
     let (precision, scale, mut body) = (payload[0], payload[1], &payload[2..]);
     let (mask, mut sign_bit) = (if body[0] < 0x80 { 0xff } else { 0 }, 0x80);
-    groups(precision - scale, scale).try_fold(T::from(0), |magnitude, count| {
+    groups(precision - scale, scale).try_fold(T::cast_from(0), |magnitude, count| {
         let bytes = body.split_off(..byte_len(count))?;
         let group =
             bytes.iter().fold(0, |group, byte| group << 8 | u32::from(byte ^ mask ^ std::mem::take(&mut sign_bit)));
         let unit = unit(count) as u32;
-        (group < unit).then(|| magnitude * T::from(unit) + T::from(group))
+        (group < unit).then(|| magnitude * T::cast_from(unit) + T::cast_from(group))
     })
 }

@@ -30,7 +30,8 @@ impl Digits {
             Some(magnitude) => [magnitude as u64, (magnitude >> 64) as u64, 0, 0, 0],
             None => {
                 let magnitude = value.wide().unsigned_abs();
-                std::array::from_fn(|index| magnitude.digits()[index])
+                let (limbs, _) = magnitude.as_bytes().as_chunks();
+                std::array::from_fn(|index| u64::from_le_bytes(limbs[index]))
             }
         };
         Digits { limbs, len: limbs.iter().rposition(|limb| *limb != 0).map_or(1, |last| last + 1) }

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::str::FromStr;
 
+use bnum::cast::As;
 use bstr::BStr;
 
 use super::arithmetic::drop_digits;
 use super::digits::{Digits, groups};
-use super::wide::{Wide, digit_count, power, room_after};
+use super::wide::{Wide, ZERO, digit_count, power, room_after};
 use super::{DIGITS_MAX, Decimal, Inexact, POWERS};
 use crate::types::number::{Numeral, split_integer, trim};
 use crate::{Error, Result, code};
@@ -127,7 +128,7 @@ fn from_digits(int: &[u8], fraction: &[u8]) -> Parsed {
     let value = if int.len() + fraction.len() < POWERS.len() {
         Decimal::new(digits.fold(0, |sum, digit| sum * 10 + i128::from(digit)), scale)
     } else {
-        Decimal::from_wide(digits.fold(Wide::ZERO, |sum, digit| sum * Wide::TEN + Wide::from(digit)), scale, scale)
+        Decimal::from_wide(digits.fold(ZERO, |sum, digit| sum * power(1) + digit.as_::<Wide>()), scale, scale)
     };
     (Decimal { declared_int_digits: int.len() as u8, ..value }, error)
 }

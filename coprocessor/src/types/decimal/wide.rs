@@ -5,13 +5,18 @@ use bnum::cast::As;
 use super::{DIGITS_MAX, Decimal, Inexact, padded};
 
 /// Holds 243 digits: those of a dividend, followed by zeros for the scales of the divisor and of the quotient.
-pub(super) type Wide = bnum::BInt<13>;
+pub(super) type Wide = bnum::Int<104>;
+
+pub(super) const ZERO: Wide = bnum::n!(0);
+
+/// The bytes of a coefficient that [`Decimal::low`] holds.
+const LOW_BYTES: usize = size_of::<u128>();
 
 /// The largest exponent of [`power`].
 const EXPONENT_MAX: u8 = 3 * DIGITS_MAX;
 
 static POWERS: [Wide; EXPONENT_MAX as usize + 1] = {
-    let mut powers = [Wide::ONE; EXPONENT_MAX as usize + 1];
+    let mut powers: [Wide; _] = [bnum::n!(1); EXPONENT_MAX as usize + 1];
     let mut exponent = 1;
     while exponent < powers.len() {
         let previous = powers[exponent - 1];
@@ -47,9 +52,11 @@ impl Decimal {
         if let Some(coefficient) = self.narrow() {
             return coefficient.as_();
         }
-        let pair = |index: usize| u64::from(self.high[index + 1]) << 32 | u64::from(self.high[index]);
-        let limbs = [self.low[0], self.low[1], pair(0), pair(2), i64::from(self.high[4] as i32) as u64];
-        bnum::BInt::<5>::from_bits(limbs.into()).as_()
+        let mut bytes = [0; 36];
+        let (low, high) = bytes.split_at_mut(LOW_BYTES);
+        low.copy_from_slice(self.low.map(u64::to_le_bytes).as_flattened());
+        high.copy_from_slice(self.high.map(u32::to_le_bytes).as_flattened());
+        bnum::Int::<36>::from_le_bytes(bytes).as_()
     }
 
     /// Returns the coefficients of both values at the larger of their scales.
@@ -64,8 +71,8 @@ impl Decimal {
         if narrow.wide() == coefficient {
             return narrow;
         }
-        let bits = coefficient.to_bits();
-        let high = std::array::from_fn(|index| (bits.digits()[2 + index / 2] >> (index % 2 * 32)) as u32);
+        let (words, _) = coefficient.as_bytes()[LOW_BYTES..].as_chunks();
+        let high = std::array::from_fn(|index| u32::from_le_bytes(words[index]));
         Decimal { high, is_wide: true, ..narrow }
     }
 

@@ -21,7 +21,7 @@ impl<T> ArrayQueue<T> {
     }
 
     pub(super) fn push(&self, item: T) -> Result<(), T> {
-        if self.len.fetch_update(AcqRel, Acquire, |len| (len < self.capacity).then_some(len + 1)).is_err() {
+        if self.len.try_update(AcqRel, Acquire, |len| (len < self.capacity).then_some(len + 1)).is_err() {
             return Err(item);
         }
         self.items.lock().expect("no panic").push_back(item);
@@ -29,7 +29,7 @@ impl<T> ArrayQueue<T> {
     }
 
     pub(super) fn pop(&self) -> Option<T> {
-        self.len.fetch_update(AcqRel, Acquire, |len| len.checked_sub(1)).ok()?;
+        self.len.try_update(AcqRel, Acquire, |len| len.checked_sub(1)).ok()?;
         self.items.lock().expect("no panic").pop_front()
     }
 

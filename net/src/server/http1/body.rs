@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -12,9 +11,9 @@ pub(super) struct ResponseBody(pub(super) Bytes);
 
 impl Body for ResponseBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let len = self.0.len().min(PIECE_BYTES);
         Poll::Ready((len > 0).then(|| Ok(Frame::data(self.0.split_to(len)))))
     }

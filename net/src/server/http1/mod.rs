@@ -22,7 +22,6 @@ use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 use stream::{ServerStream, Stage};
@@ -58,7 +57,7 @@ pub(crate) async fn serve(
     let service = service_fn(|request: Request<Incoming>| {
         // Set the stage now, because hyper starts to read the body before it polls the returned future.
         connection.stage.set(request.body().size_hint().exact().map_or(Stage::ChunkedBody, Stage::Body));
-        async move { Ok::<_, Infallible>(connection.respond(request).await) }
+        async move { Ok::<_, !>(connection.respond(request).await) }
     });
     let mut builder = Builder::new();
     builder.auto_date_header(false).header_read_timeout(None).max_header_size(HEAD_BYTES_MAX);

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::tls::testing::Authority;
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -132,12 +133,12 @@ fn large_writes_and_reads_use_one_socket_call_each() {
     let before = client.io.to.borrow().writes;
     let cx = &mut Context::from_waker(Waker::noop());
     let taken = Pin::new(&mut client).poll_write(cx, &[7; 100_000]);
-    assert!(matches!(taken, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{taken:?}");
+    assert_matches!(taken, Poll::Ready(Ok(WRITE_BYTES_MAX)));
     assert_eq!(client.io.to.borrow().writes, before + 1);
     // A 64 KiB socket read holds three complete records and most of the fourth.
     let mut buffer = vec![0; 100_000];
-    assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(49_152))));
-    assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(16_384))));
+    assert_matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(49_152)));
+    assert_matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(16_384)));
     assert!(read(&mut server, &mut buffer).is_pending());
 }
 
@@ -147,7 +148,7 @@ fn buffering_for_a_slow_socket_is_bounded() {
     complete_handshake(&mut client, &mut server);
     let cx = &mut Context::from_waker(Waker::noop());
     let first = Pin::new(&mut client).poll_write(cx, &[7; 1 << 20]);
-    assert!(matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX))), "{first:?}");
+    assert_matches!(first, Poll::Ready(Ok(WRITE_BYTES_MAX)));
     assert!(Pin::new(&mut client).poll_write(cx, &[7; 1 << 20]).is_pending(), "the first write is unsent");
     assert!(Pin::new(&mut client).poll_flush(cx).is_pending());
 }
@@ -165,7 +166,7 @@ fn eof_without_close_notify_is_an_error() {
             client.io.to.borrow_mut().is_closed = true;
         }
         let mut buffer = [0; 100];
-        assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4))), "earlier data is delivered");
+        assert_matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4)), "earlier data is delivered");
         for _ in 0..2 {
             match read(&mut server, &mut buffer) {
                 Poll::Ready(Ok(0)) => assert!(sends_close_notify),
@@ -188,10 +189,10 @@ fn a_corrupt_record_fails_all_later_reads_and_sends_an_alert() {
     assert!(Pin::new(&mut client).poll_write(cx, b"bad").is_ready());
     client.io.to.borrow_mut().bytes[good + 7] ^= 1;
     let mut buffer = [0; 100];
-    assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4))), "earlier data is delivered");
+    assert_matches!(read(&mut server, &mut buffer), Poll::Ready(Ok(4)), "earlier data is delivered");
     for _ in 0..2 {
-        assert!(matches!(read(&mut server, &mut buffer), Poll::Ready(Err(_))));
+        assert_matches!(read(&mut server, &mut buffer), Poll::Ready(Err(_)));
     }
     let alert = read(&mut client, &mut buffer);
-    assert!(matches!(&alert, Poll::Ready(Err(error)) if error.to_string().contains("BadRecordMac")), "{alert:?}");
+    assert_matches!(&alert, Poll::Ready(Err(error)) if error.to_string().contains("BadRecordMac"));
 }

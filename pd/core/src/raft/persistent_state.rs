@@ -293,6 +293,8 @@ fn take_counter(rest: &mut Bytes) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use base::ClusterId;
 
@@ -374,14 +376,14 @@ mod tests {
         let valid = LogPosition { index: 5, term: 5 };
         assert!(read_image(&membership(), valid, valid).is_ok());
         for huge in [LogPosition { index: u64::MAX, ..valid }, LogPosition { term: u64::MAX, ..valid }] {
-            assert!(matches!(read_image(&membership(), huge, valid), Err(PersistentStateError::Malformed { tag: 4 })));
-            assert!(matches!(read_image(&membership(), valid, huge), Err(PersistentStateError::Malformed { tag: 4 })));
+            assert_matches!(read_image(&membership(), huge, valid), Err(PersistentStateError::Malformed { tag: 4 }));
+            assert_matches!(read_image(&membership(), valid, huge), Err(PersistentStateError::Malformed { tag: 4 }));
             let mut record = BytesMut::new();
             put_hard_state(&mut record, HardState { term: huge.term, vote: 0, commit: huge.index });
-            assert!(matches!(
+            assert_matches!(
                 PersistentState::read(Some(&image()), &[record.freeze()]),
                 Err(PersistentStateError::Malformed { tag: 1 })
-            ));
+            );
         }
     }
 
@@ -392,8 +394,9 @@ mod tests {
         for members in [&[][..], &[(3, Learner)], &[(0, Voter), (3, Learner)], &[(3, Voter), (3, Learner)]] {
             let record = |&(id, role)| MemberRecord { id, role, name: String::new(), url: String::new() };
             let membership = Membership::new(77, members.iter().map(record).collect(), Vec::new());
-            assert!(
-                matches!(read_image(&membership, start, start), Err(PersistentStateError::InvalidMembership)),
+            assert_matches!(
+                read_image(&membership, start, start),
+                Err(PersistentStateError::InvalidMembership),
                 "{members:?}"
             );
         }
@@ -416,7 +419,7 @@ mod tests {
         assert!(read(with_context(Bytes::from_static(b"a later version"))).is_ok());
         let without_conf_change = Entry { context: promote.encode(), ..entry(8, 7) };
         for entry in [with_context(MemberChange::Remove { id: 4 }.encode()), without_conf_change] {
-            assert!(matches!(read(entry), Err(PersistentStateError::Malformed { tag: 2 })));
+            assert_matches!(read(entry), Err(PersistentStateError::Malformed { tag: 2 }));
         }
     }
 
@@ -425,18 +428,18 @@ mod tests {
         let mut record = BytesMut::new();
         put_entry(&mut record, &entry(9, 8));
         let record = record.freeze();
-        assert!(matches!(
+        assert_matches!(
             PersistentState::read(Some(&image()), std::slice::from_ref(&record)),
             Err(PersistentStateError::Gap(9))
-        ));
+        );
         assert!(PersistentState::read(None, std::slice::from_ref(&record)).is_err());
         for len in 1..record.len() {
             assert!(PersistentState::read(Some(&image()), &[record.slice(..len)]).is_err(), "cut to {len}");
         }
         let unknown_tag = Bytes::from_static(&[77]);
-        assert!(matches!(
+        assert_matches!(
             PersistentState::read(Some(&unknown_tag), &[]),
             Err(PersistentStateError::Malformed { tag: 77 })
-        ));
+        );
     }
 }

@@ -190,6 +190,8 @@ fn check_target_store(ctx: &PlanContext<'_>, region: &Region, store: u64) -> Res
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::testing::{TestCluster, labelled, peer, voter};
     use super::*;
 
@@ -204,13 +206,13 @@ mod tests {
         assert_eq!(steps(Request::AddLearner(9)), Err(RequestError::NoStore(9)));
         assert_eq!(steps(Request::AddPeer(5)).map(|steps| steps.len()), Ok(2));
         let moved = steps(Request::TransferPeer { from: 4, to: 5 }).expect("steps");
-        assert!(matches!(moved[..], [Step::AddLearner(_), Step::RemovePeer(_)]), "a learner moves without a vote");
+        assert_matches!(moved[..], [Step::AddLearner(_), Step::RemovePeer(_)], "a learner moves without a vote");
         let removal = steps(Request::RemovePeer(1)).expect("steps");
-        assert!(matches!(removal[..], [Step::TransferLeader { from: 1, .. }, Step::RemovePeer(_)]));
+        assert_matches!(removal[..], [Step::TransferLeader { from: 1, .. }, Step::RemovePeer(_)]);
         let two_moved = steps(Request::TransferRegion(vec![1, 5, 6])).expect("steps");
         assert!(two_moved.iter().any(|step| matches!(step, Step::EnterJoint { promote, .. } if promote.len() == 2)));
         let one_added = steps(Request::TransferRegion(vec![1, 2, 3, 5])).expect("steps");
-        assert!(matches!(one_added[..], [Step::AddLearner(_), Step::Promote(_)]));
+        assert_matches!(one_added[..], [Step::AddLearner(_), Step::Promote(_)]);
         assert!(steps(Request::TransferRegion(vec![1, 2, 3])).is_err(), "already on these stores");
         let all = steps(Request::TransferRegion(vec![4, 5, 6])).expect("steps");
         let new = all.iter().filter(|step| matches!(step, Step::AddLearner(_))).count();
@@ -250,6 +252,6 @@ mod tests {
         let request = |request| plan(&env.context(), 1, &request);
         assert!(request(Request::RemovePeer(1)).is_err());
         let moved = request(Request::TransferPeer { from: 1, to: 2 }).expect("a plan").steps;
-        assert!(matches!(moved[2], Step::TransferLeader { from: 1, to } if to.store_id == 2), "{moved:?}");
+        assert_matches!(moved[2], Step::TransferLeader { from: 1, to } if to.store_id == 2, "{moved:?}");
     }
 }

@@ -178,6 +178,8 @@ pub fn is_fully_replicated(ctx: &PlanContext<'_>, region: &Region) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::balance::balance_region;
     use super::super::testing::{NOW, TestCluster, heartbeat, peer, voter};
     use super::*;
@@ -205,7 +207,7 @@ mod tests {
         let mut env = three_regions();
         let splits = Splits::new(NOW);
         let plan = check_region(&env, 2, &splits).expect("a plan");
-        assert!(matches!(plan.steps[0], Step::AddLearner(new) if new.store_id == 4), "{plan:?}");
+        assert_matches!(plan.steps[0], Step::AddLearner(new) if new.store_id == 4, "{plan:?}");
         assert_eq!((plan.desc, plan.merge_target()), ("move-for-merge", None));
         assert_eq!(check_region(&env, 1, &splits), None, "region 1 is too large");
         env.report(heartbeat(2, ("b", "d"), 4, &[voter(1), voter(2), voter(4)]));
@@ -228,7 +230,7 @@ mod tests {
             [Step::Promote(learner(4)), Step::Demote(voter(3))]
         );
         let moved = steps([voter(1), voter(2), learner(3), voter(5)]);
-        assert!(matches!(moved[0], Step::AddLearner(new) if new.store_id == 5), "{moved:?}");
+        assert_matches!(moved[0], Step::AddLearner(new) if new.store_id == 5, "{moved:?}");
     }
 
     #[test]

@@ -334,6 +334,8 @@ impl std::fmt::Display for Step {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::testing::{NOW, TestCluster, heartbeat, voter};
     use super::*;
 
@@ -351,8 +353,8 @@ mod tests {
             ..heartbeat(1, ("", ""), 1, &[voter(1), voter(2)])
         };
         env.report(pending);
-        assert!(matches!(progress(&env), Progress::Wait(_)), "the transferee is waiting for its snapshot");
+        assert_matches!(progress(&env), Progress::Wait(_), "the transferee is waiting for its snapshot");
         env.now = NOW + Duration::from_secs(60);
-        assert!(matches!(progress(&env), Progress::Failed(_)), "the transferee is pending and disconnected");
+        assert_matches!(progress(&env), Progress::Failed(_), "the transferee is pending and disconnected");
     }
 }

@@ -27,7 +27,7 @@ impl Version {
         if text.is_empty() {
             return Some(Version::BASE);
         }
-        let text = text.strip_prefix('v').unwrap_or(text);
+        let text = text.trim_prefix('v');
         let text = text.split_once('+').map_or(text, |(version, _)| version);
         let (numbers, pre) = text.split_once('-').unwrap_or((text, ""));
         let mut numbers = numbers.split('.').map(|number| number.parse::<u64>());

@@ -4,6 +4,7 @@ use super::group::{Group, TIMEOUT, free_addresses};
 use crate::common::{cx, on_core};
 use pd::{GroupError, PdConfig, PdError, PdServer};
 use proto::etcdserverpb as etcd;
+use std::assert_matches;
 use std::time::Duration;
 
 /// Checks that a member with a wiped data directory fails, because the others remember it.
@@ -11,7 +12,7 @@ async fn assert_rejected_after_wipe(group: &Group, index: usize) {
     let _ = executor::fs::remove_dir_all(&group.config(index).data_dir).await;
     let mut server = PdServer::start(group.config(index)).await.expect("the check happens after the start");
     let error = executor::timeout(TIMEOUT, server.failed()).await.expect("the member exits");
-    assert!(matches!(error, PdError::Group(GroupError::LostData)), "{error}");
+    assert_matches!(error, PdError::Group(GroupError::LostData), "{error}");
     server.stop().await.expect("stops");
 }
 

@@ -6,6 +6,7 @@ use pd::{PdConfig, PdError, PdServer};
 use proto::etcdserverpb as etcd;
 use proto::pdpb;
 use proto::rpc::Code;
+use std::assert_matches;
 use std::cell::Cell;
 use std::path::Path;
 use std::rc::Rc;
@@ -91,7 +92,7 @@ async fn wait_for_timestamps(counter: &Cell<u64>) {
 
 async fn assert_exits_as_removed(mut server: PdServer) {
     let error = executor::timeout(TIMEOUT, server.failed()).await.expect("the member exits");
-    assert!(matches!(error, PdError::Removed), "{error}");
+    assert_matches!(error, PdError::Removed, "{error}");
     // Stop it, as its process would, to free the port.
     server.stop().await.expect("stops");
 }
@@ -166,8 +167,8 @@ fn members_restart_from_their_data_directories() {
             wait_for_members(&group, &(0..=index).collect::<Vec<_>>()).await;
         }
         // Restart all members without any flags that name the others.
-        for index in 0..3 {
-            group.servers[index].take().expect("running").stop().await.expect("stops");
+        for server in &mut group.servers[..3] {
+            server.take().expect("running").stop().await.expect("stops");
         }
         for index in 0..3 {
             group.servers[index] = Some(PdServer::start(config(&group, index, &[])).await.expect("starts"));

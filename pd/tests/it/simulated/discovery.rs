@@ -8,6 +8,7 @@ use net::{ChannelConfig, ServerConfig};
 use pd_client::{PdClient, PdClientError, PdOptions};
 use proto::pdpb::{self, Pd, PdService};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
+use std::assert_matches;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -206,7 +207,7 @@ fn a_member_of_another_cluster_is_skipped() {
     let world = World::new(&[1, 2, 3]);
     world.group.foreign.set(Some(0));
     let alone = world.connect(&[0], PdOptions::default(), true);
-    assert!(matches!(alone, Err(PdClientError::OtherCluster { ours: CLUSTER, .. })), "{alone:?}");
+    assert_matches!(alone, Err(PdClientError::OtherCluster { ours: CLUSTER, .. }));
     world.connect(&[0, 2], PdOptions::default(), true).expect("a leader");
     assert!(world.arrive_at(1, SECOND));
     // The foreign member takes over the former leader's address.

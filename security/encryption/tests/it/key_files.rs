@@ -1,5 +1,6 @@
 //! The key files on a simulated disk: power losses, full disks, corruption and wrong master keys.
 
+use std::assert_matches;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -129,7 +130,7 @@ fn power_loss_at_any_step_of_enabling_and_of_both_rotations_loses_no_key() {
             machine.load(after).expect("the same settings open the directory");
             machine.serve(after);
             machine.load((after.0, after.1, None)).expect("the previous key is not needed after a start");
-            assert!(matches!(machine.load((after.0, 3 - after.1, None)), Err(KeyError::WrongMasterKey { .. })));
+            assert_matches!(machine.load((after.0, 3 - after.1, None)), Err(KeyError::WrongMasterKey { .. }));
         }
         assert!(between_files > 2, "{after:?}: {between_files}");
     }
@@ -167,7 +168,7 @@ fn one_damaged_file_is_restored_and_two_are_no_wrong_key() {
         assert_eq!(machine.files()[0], machine.files()[1]);
     }
     (0..2).for_each(|index| corrupt(index, 30));
-    assert!(matches!(machine.load(config), Err(KeyError::Corrupt { .. })));
+    assert_matches!(machine.load(config), Err(KeyError::Corrupt { .. }));
 }
 
 #[test]
@@ -181,9 +182,9 @@ fn two_outdated_or_missing_files_are_refused_before_they_get_a_key() {
     (0..2).for_each(|index| {
         machine.run(executor::fs::write_atomic_owned(key_file(index), outdated.clone())).expect("written")
     });
-    assert!(matches!(machine.load((Method::Sm4Ctr, 2, Some(1))), Err(KeyError::Outdated { .. })));
+    assert_matches!(machine.load((Method::Sm4Ctr, 2, Some(1))), Err(KeyError::Outdated { .. }));
     (0..2).for_each(|index| machine.run(executor::fs::remove_file(key_file(index))).expect("removed"));
-    assert!(matches!(machine.load(config), Err(KeyError::Missing { .. })));
+    assert_matches!(machine.load(config), Err(KeyError::Missing { .. }));
 }
 
 #[test]
@@ -193,11 +194,11 @@ fn an_outdated_file_never_replaces_a_newer_one() {
     let outdated = machine.files()[0].clone().expect("a file");
     machine.serve((Method::Aes256Ctr, 2, Some(1)));
     machine.run(executor::fs::write_atomic_owned(key_file(0), outdated)).expect("written");
-    assert!(matches!(machine.load((Method::Aes256Ctr, 1, None)), Err(KeyError::WrongMasterKey { .. })));
+    assert_matches!(machine.load((Method::Aes256Ctr, 1, None)), Err(KeyError::WrongMasterKey { .. }));
     machine.serve((Method::Aes256Ctr, 2, Some(1)));
     machine.load((Method::Aes256Ctr, 2, None)).expect("all keys are there");
     let without_master_key = machine.run(async { Encryption::default().load(Path::new(DIR)).await });
-    assert!(matches!(without_master_key, Err(KeyError::NoMasterKey { .. })));
+    assert_matches!(without_master_key, Err(KeyError::NoMasterKey { .. }));
 }
 
 /// Returns a machine with four keys, and a record of each.

@@ -28,7 +28,7 @@ impl State {
     fn charge(&self, started: Instant, cpu: Duration, latest: Instant) {
         let Some(time) = (cpu * 100).checked_div(u32::try_from(self.percent).unwrap_or(u32::MAX)) else { return };
         let later = |paid_at| Some((Instant(paid_at).max(started) + time).min(latest).0).filter(|new| *new > paid_at);
-        let _ = self.paid_at.fetch_update(Relaxed, Relaxed, later);
+        let _ = self.paid_at.try_update(Relaxed, Relaxed, later);
     }
 }
 

@@ -207,7 +207,7 @@ impl Edge {
     fn send(host: &CoreHost, wait: &Wait, is_first: bool) -> (u64, ReplyReceiver<Vec<Wait>>) {
         let (sender, cycles) = reply();
         let id = host.unique_id();
-        let sender = Some(sender).filter(|_| !is_first);
+        let sender = (!is_first).then_some(sender);
         host.control(CoreId(0), CoordinatorMessage::Wait { id, wait: wait.clone(), on_deadlock: sender });
         (id, cycles)
     }

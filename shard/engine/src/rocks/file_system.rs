@@ -93,8 +93,7 @@ pub(super) fn install(options: &mut Options, encryption: &Encryption) {
 
 fn read_cached(sst: &Sst, offset: u64, buffer: &mut [u8]) -> bool {
     let budget = BUDGET.get();
-    let may_pass =
-        || sst.refusals.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
+    let may_pass = || sst.refusals.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
     if buffer.len() > BLOCK_BYTES_MAX && !may_pass() {
         sst.awaits_load.store(true, Ordering::Relaxed);
         BUDGET.set(budget.map(|_| 0));

@@ -36,6 +36,7 @@ mod versions_range;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::mem::DropGuard;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -215,7 +216,7 @@ impl RocksEngine {
     /// Core writes are rejected while the returned guard exists. Earlier iterators are not reused after it.
     fn start_blocking_call(&self) -> impl Drop {
         self.shared.blocking_calls.fetch_add(1, Ordering::Acquire);
-        scopeguard::guard((), |()| {
+        DropGuard::new((), |()| {
             self.handle().sst_generation.fetch_add(1, Ordering::Release);
             self.shared.blocking_calls.fetch_sub(1, Ordering::Release);
         })
@@ -499,6 +500,8 @@ fn classify_error(kind: &ErrorKind, message: String) -> EngineError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -512,7 +515,7 @@ mod tests {
             batch
         };
         let guard = engine.start_blocking_call();
-        assert!(matches!(engine.write(batch(), WriteMode::Core), Err(WriteError::Incomplete(_))));
+        assert_matches!(engine.write(batch(), WriteMode::Core), Err(WriteError::Incomplete(_)));
         assert!(engine.write(batch(), WriteMode::Blocking).is_ok());
         drop(guard);
         assert!(engine.write(batch(), WriteMode::Core).is_ok());

@@ -69,7 +69,7 @@ impl SstHandle {
             return Ok(file.clone());
         }
         let file = Arc::new(BufferedFile::open(&self.path)?);
-        if self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)).is_err() {
+        if self.free.try_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)).is_err() {
             static WARNING: Once = Once::new();
             WARNING.call_once(|| tracing::warn!("not all SSTs can stay open; for faster reads, raise ulimit -Hn"));
         } else if self.kept.set(file.clone()).is_err() {

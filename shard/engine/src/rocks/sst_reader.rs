@@ -151,6 +151,8 @@ fn is_valid_footer(footer: &[u8; FOOTER_BYTES], offset: u64) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use rocksdb::{DBCompressionType, SstFileWriter};
 
     use super::*;
@@ -197,7 +199,7 @@ mod tests {
             }
         }
         build(&path, 2, Lz4, true);
-        assert!(matches!(read(&path, b""), Err(EngineError::Corruption(why)) if why.contains("only puts")));
+        assert_matches!(read(&path, b""), Err(EngineError::Corruption(why)) if why.contains("only puts"));
     }
 
     #[test]
@@ -208,7 +210,7 @@ mod tests {
         let file = std::fs::read(&path).expect("the file");
         let read_copy = |bytes: &[u8]| std::fs::write(&path, bytes).map(|()| read(&path, b"")).expect("a write");
         for at in (0..file.len()).filter(|at| at % 7 == 0 || at + FOOTER_BYTES >= file.len()) {
-            assert!(matches!(read_copy(&file[..at]), Err(EngineError::Corruption(_))), "cut at {at}");
+            assert_matches!(read_copy(&file[..at]), Err(EngineError::Corruption(_)), "cut at {at}");
             for mask in [0x01, 0x80] {
                 let mut flipped = file.clone();
                 flipped[at] ^= mask;
@@ -217,6 +219,6 @@ mod tests {
         }
         let mut huge_block = file.clone();
         huge_block[file.len() - FOOTER_BYTES + 1..][..9].copy_from_slice(b"\0\xFF\xFF\xFF\xFF\xFF\xFF\xFF\x7F");
-        assert!(matches!(read_copy(&huge_block), Err(EngineError::Corruption(_))));
+        assert_matches!(read_copy(&huge_block), Err(EngineError::Corruption(_)));
     }
 }

@@ -1,5 +1,6 @@
 //! RocksDB with encryption at rest.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -168,7 +169,7 @@ fn a_missing_key_is_no_corruption_and_changes_no_file() {
     for _ in 0..2 {
         let before = files(dir.path());
         let error = try_open(dir.path(), &first).map(drop).expect_err("a key is missing");
-        assert!(matches!(&error, EngineError::Failed(why) if why.contains("is not in data-keys")), "{error}");
+        assert_matches!(&error, EngineError::Failed(why) if why.contains("is not in data-keys"), "{error}");
         assert!(files(dir.path()) == before);
         assert_holds(&open(dir.path(), &second.with_temporary_key(Method::Plaintext)), Cf::Default, "a");
     }

@@ -1,5 +1,6 @@
 //! Guarantees of the RocksDB engine that the differential scripts do not reach.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -216,7 +217,7 @@ fn drop_loses_unflushed_writes_and_close_flushes() {
     engine.close().expect("closed");
     let mut batch = engine.batch();
     batch.put(Cf::Default, b"zd", b"4");
-    assert!(matches!(engine.write(batch, WriteMode::Core), Err(WriteError::Failed(EngineError::Closed))));
+    assert_matches!(engine.write(batch, WriteMode::Core), Err(WriteError::Failed(EngineError::Closed)));
     drop(engine);
     assert_eq!(get(&open(dir.path()), Cf::Default, b"zc").as_deref(), Some(b"3".as_slice()));
 }
@@ -401,7 +402,7 @@ fn failed_flush_returns_an_error_and_stops_writes() {
     let mut batch = engine.batch();
     batch.put(Cf::Default, b"zb", b"2");
     let write = engine.write(batch, WriteMode::Core);
-    assert!(matches!(write, Err(WriteError::Failed(_))), "{write:?}");
+    assert_matches!(write, Err(WriteError::Failed(_)));
 }
 
 /// A device on which every write fails with `ENOSPC`.
@@ -417,7 +418,7 @@ fn writes_resume_when_a_full_disk_has_space_again() {
         std::os::unix::fs::symlink(FULL, path).expect("a link");
     }
     let flushed = engine.flush();
-    assert!(matches!(flushed, Err(EngineError::NoSpace(_))), "{flushed:?}");
+    assert_matches!(flushed, Err(EngineError::NoSpace(_)));
     let mut batch = engine.batch();
     batch.put(Cf::Default, b"zb", b"2");
     for mode in [WriteMode::Core, WriteMode::Blocking] {

@@ -1,5 +1,6 @@
 //! Tests of the simulated engine's data loss, injected faults and determinism.
 
+use std::assert_matches;
 use std::path::PathBuf;
 
 use base::Prng;
@@ -51,8 +52,8 @@ fn killed_engine_returns_errors() {
     let mut iter = snapshot.iter(Cf::Default, b"", b"", Tier::Disk, true);
     assert!(SimEngine::open(&disk, 1, SimEngineFaults::default()).is_err());
     sim_engine(&engine).kill();
-    assert!(matches!(iter.first(), Err(ReadError::Failed(_))));
-    assert!(matches!(snapshot.get(Cf::Default, b"za", Tier::Cache), Err(ReadError::Failed(_))));
+    assert_matches!(iter.first(), Err(ReadError::Failed(_)));
+    assert_matches!(snapshot.get(Cf::Default, b"za", Tier::Cache), Err(ReadError::Failed(_)));
     assert!(put(&engine, b"zb", b"2").is_err());
     assert_eq!(engine.flush(), Err(EngineError::Closed));
     // The killed engine's handles neither hold the disk nor release it again when they are dropped.

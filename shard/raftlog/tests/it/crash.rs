@@ -1,5 +1,6 @@
 //! Power loss at every disk operation of a workload, and the log's behaviour on a torn, full or failing disk.
 
+use std::assert_matches;
 use std::pin::pin;
 use std::task::{Context, Waker};
 
@@ -245,8 +246,8 @@ fn commits_fail_on_a_full_disk_and_resume_later() {
             Err(error) => break error,
         }
     };
-    assert!(matches!(commit_error, LogError::DiskFull(_)));
-    assert!(matches!(driver.log.commit_now(), Err(LogError::DiskFull(_))));
+    assert_matches!(commit_error, LogError::DiskFull(_));
+    assert_matches!(driver.log.commit_now(), Err(LogError::DiskFull(_)));
     assert!(block_on(driver.log.purge()).expect("no failure").disk_full);
     // A restart needs no free space, even with unwritten records.
     driver.restart(Some(Survival::Random));

@@ -1,5 +1,6 @@
 //! Encrypted logs: crashes while the method changes, the removal of plain text, keystreams, and missing keys.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use base::{PeerId, RegionId};
@@ -131,7 +132,7 @@ fn a_missing_key_fails_the_open_and_changes_nothing() {
     for method in [Method::Plaintext, Method::Aes256Ctr] {
         let config = LogConfig { encryption: Encryption::default().with_temporary_key(method), ..small_config() };
         let opened = block_on(RaftLog::open_on(disk.clone(), SHARD, config, &driver.engine));
-        assert!(matches!(opened, Err(OpenError::UnknownKey(_))), "{opened:?}");
+        assert_matches!(opened, Err(OpenError::UnknownKey(_)));
         assert!(contents(&disk) == before);
     }
 }

@@ -1,5 +1,6 @@
 //! The log on the executor's files: simulated ones with power loss at random times, and real ones.
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -190,13 +191,13 @@ fn simulated_full_disk_is_distinguished_from_a_failing_disk() {
                     break error;
                 }
             };
-            assert!(matches!(error, raftlog::LogError::DiskFull(_)), "{error}");
+            assert_matches!(error, raftlog::LogError::DiskFull(_), "{error}");
             disk.set_full(false);
             log.commit().await.expect("the disk has space again");
             disk.fail_syncs(true);
             put(&log, 1, next, &[Bytes::from(vec![1; 8000])]);
             let error = log.commit().await.expect_err("the sync fails");
-            assert!(matches!(error, raftlog::LogError::Failed(_)), "{error}");
+            assert_matches!(error, raftlog::LogError::Failed(_), "{error}");
             disk.fail_syncs(false);
             log.commit().await.expect_err("the failure is permanent");
         }

@@ -1,5 +1,7 @@
 //! Blocks with a valid checksum but invalid contents. The log must reject or tolerate them, and never panic.
 
+use std::assert_matches;
+
 use base::{PeerId, RegionId};
 use executor::FillRate;
 use raftlog::{Disk, EngineState, HardState, LifecycleKind, LogEffect, OpenError, Position, ReadError, Record};
@@ -121,5 +123,5 @@ fn segment_duplicated_in_a_shorter_file_is_corruption() {
     rewrite(&disk, 1, DURABLE, &8u64.to_le_bytes());
     let (log, recovered) = open(&disk, &EngineState::default()).expect("opens");
     assert!(recovered.corruption.is_some());
-    assert!(matches!(block_on(log.entries(REGION, 6, 7, usize::MAX)), Err(ReadError::Corrupt { .. })));
+    assert_matches!(block_on(log.entries(REGION, 6, 7, usize::MAX)), Err(ReadError::Corrupt { .. }));
 }

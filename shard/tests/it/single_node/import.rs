@@ -37,7 +37,7 @@ fn stage(node: &Node, shard: &Shard, region: &Region) -> SstMeta {
 
 /// Each creation makes the Raft loop await the log in the middle of a turn, before its apply pass.
 async fn keep_creating_peers(shard: Rc<Shard>, first_id: u64) {
-    for id in first_id.. {
+    for id in first_id..u64::MAX {
         create_peer(&shard, numbered(id)).await.expect("create a peer");
     }
 }

@@ -65,7 +65,7 @@ impl EngineHook for Limited {
     }
 
     fn before_durable_change(&self) -> Result<(), EngineError> {
-        let taken = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
+        let taken = self.left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1));
         taken.map(drop).map_err(|_| EngineError::NoSpace("injected by the test".into()))
     }
 }

@@ -9,11 +9,13 @@ use std::sync::atomic::Ordering;
 use base::Prng;
 use tikv_client::TransactionClient;
 
-use crate::common::txn::{ACCOUNTS, Progress, account, balance, count, final_balances, optimistic, spawn_readers};
+use crate::common::txn::{
+    ACCOUNTS, Progress, Result, account, balance, count, final_balances, optimistic, spawn_readers,
+};
 
 const CLIENTS: u64 = 6;
 
-async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::Result<()> {
+async fn transfer(client: &TransactionClient, prng: &mut Prng) -> Result<()> {
     let from = prng.below(u64::from(ACCOUNTS) - 1);
     let (to, amount) = (prng.range(from + 1, ACCOUNTS.into()), prng.below(100) as i64 - 50);
     let mut txn = client.begin_with_options(optimistic()).await?;
@@ -21,7 +23,8 @@ async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::R
         let before = balance(&txn.get(account(number as u32)).await?.expect("an open account"));
         txn.put(account(number as u32), (before + change).to_string()).await?;
     }
-    txn.commit().await.map(drop)
+    txn.commit().await?;
+    Ok(())
 }
 
 /// Transfers money and checks the total until `stop` completes. Returns the numbers of transfers and of checks.

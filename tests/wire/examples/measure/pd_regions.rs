@@ -1,5 +1,6 @@
 //! Measures three PD members that get the heartbeats of many regions: timestamp latency, elections and failover.
 
+use std::mem::DropGuard;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -139,7 +140,7 @@ impl Member {
 fn start_reporter(address: String, count: u64, sent: Arc<AtomicU64>) -> impl Deref<Target = Runtime> {
     let reporter = Runtime::new().expect("a runtime");
     reporter.spawn(async move { Member::connect(&address).await.report(&address, count, sent).await });
-    scopeguard::guard(reporter, Runtime::shutdown_background)
+    DropGuard::new(reporter, Runtime::shutdown_background)
 }
 
 fn heartbeats_handled(address: &str) -> u64 {

@@ -1,6 +1,7 @@
 //! `BatchCommands` through a plain HTTP/2 client: every request id gets exactly one response, and responses are
 //! batched.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 use crate::common::clients::Clients;
@@ -258,7 +259,7 @@ fn batched_gets_match_unary_gets() {
                     false,
                 );
                 let (found, _) = receive(&mut call, requests.len()).await;
-                assert!(matches!(&found[&0].cmd, Some(ResponseCmd::RawGet(response)) if response.value == value));
+                assert_matches!(&found[&0].cmd, Some(ResponseCmd::RawGet(response)) if response.value == value);
                 for (request, batched) in requests.iter().zip(found.into_values()) {
                     let (Some(ResponseCmd::RawGet(mut batched)), mut unary) = (batched.cmd, unary(request).await)
                     else {
@@ -286,7 +287,7 @@ fn gets_of_large_values_leave_their_group() {
         receive(&mut call, 1).await;
         call.send(&message((0..40).map(|id| (id, get(&context, "a"))).collect()), false);
         for response in receive(&mut call, 40).await.0.into_values() {
-            assert!(matches!(response.cmd, Some(ResponseCmd::RawGet(got)) if got.value == value));
+            assert_matches!(response.cmd, Some(ResponseCmd::RawGet(got)) if got.value == value);
         }
         assert!(node.cluster.metric("basalt_service_shared_reads_total") <= 2, "three values fit in 1 MiB");
     });
@@ -403,10 +404,8 @@ fn batched_gets_require_a_lease() {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         cluster.signal("CONT", leader);
         for response in receive(&mut call, 8).await.0.into_values() {
-            assert!(
-                matches!(&response.cmd, Some(ResponseCmd::RawGet(get)) if get.region_error.is_some()),
-                "{response:?}"
-            );
+            assert_matches!(&response.cmd, Some(ResponseCmd::RawGet(get)) if get.region_error.is_some(),
+                "{response:?}");
         }
         cluster.kill(leader);
     });

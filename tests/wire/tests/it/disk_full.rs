@@ -22,7 +22,7 @@ const DISK_MEBIBYTES: u64 = 320;
 const MEBIBYTE: u64 = 1 << 20;
 
 /// Sends one put to the leader, without retries.
-async fn put(clients: &Clients, key: &str, opt: DiskFullOpt) -> Result<(), errorpb::Error> {
+async fn put(clients: &Clients, key: &str, opt: DiskFullOpt) -> Result<(), Box<errorpb::Error>> {
     let route = clients.route(key.as_bytes()).await;
     let mut context = route.context(route.leader);
     context.set_disk_full_opt(opt);
@@ -30,13 +30,13 @@ async fn put(clients: &Clients, key: &str, opt: DiskFullOpt) -> Result<(), error
         kv::RawPutRequest { context: Some(context), key: bytes(key), value: bytes("value"), ..Default::default() };
     let response: kv::RawPutResponse = clients.store(route.leader).tikv("RawPut", &request).await;
     assert_eq!(response.error, "");
-    response.region_error.map_or(Ok(()), Err)
+    response.region_error.map(Box::new).map_or(Ok(()), Err)
 }
 
 /// Puts until a DiskFull error is returned. Returns the ids of the full stores.
 async fn until_rejected(clients: &Clients, opt: DiskFullOpt) -> Vec<u64> {
     for _ in 0..500 {
-        match put(clients, "refused", opt).await {
+        match put(clients, "refused", opt).await.map_err(|error| *error) {
             Err(errorpb::Error { disk_full: Some(full), .. }) => {
                 assert!(!full.reason.is_empty());
                 return full.store_id;

@@ -1,5 +1,7 @@
 //! Rare fields and unknown enum values, which must not pass as if they were absent. `proto/fields.txt` lists all fields.
 
+use std::assert_matches;
+
 use prost::Message as _;
 use proto::{deadlock, import_sstpb as sst, kvrpcpb as kv};
 
@@ -9,7 +11,7 @@ use crate::common::{Node, bytes, with_node};
 const UNKNOWN: i32 = 99;
 
 fn assert_aborts(errors: &[kv::KeyError], text: &str) {
-    assert!(matches!(errors, [error] if error.abort.contains(text)), "{text}: {errors:?}");
+    assert_matches!(errors, [error] if error.abort.contains(text), "{text}: {errors:?}");
 }
 
 async fn assert_has_no_locks(node: &Node) {

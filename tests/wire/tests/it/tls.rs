@@ -17,10 +17,10 @@ const FAST_HEARTBEATS: &str =
 /// Just above the minimum interval between a port's log lines about rejected clients.
 const LINE_INTERVAL: Duration = Duration::from_millis(1100);
 
-async fn tikv(cluster: &Cluster, files: &Certificates) -> Result<RawClient, tikv_client::Error> {
+async fn tikv(cluster: &Cluster, files: &Certificates) -> Result<RawClient, Box<tikv_client::Error>> {
     let config = Config::default().with_timeout(Duration::from_secs(10));
     let config = config.with_security(&files.ca, &files.cert, &files.key);
-    RawClient::new_with_config(vec![cluster.pd.clone()], config).await
+    Ok(RawClient::new_with_config(vec![cluster.pd.clone()], config).await?)
 }
 
 /// Puts, gets, scans and deletes.

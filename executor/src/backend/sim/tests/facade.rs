@@ -6,6 +6,7 @@ use crate::net::{TcpListener, TcpStream};
 use crate::{AlignedBuf, Class, IoKind, LocalFuture, LogFile, LogSync, MailboxReceiver, MailboxSender, Notify};
 use base::CoreId;
 use std::cell::RefCell;
+use std::mem::DropGuard;
 
 type Request = (Vec<u8>, MailboxSender<Vec<u8>>);
 
@@ -118,7 +119,7 @@ fn a_panic_of_a_task_leaves_the_context_clean_and_the_world_droppable() {
     let (sim, nodes) = world(3, SimConfig::default(), 1);
     let (dropped, bumped) = counter();
     sim.spawn_on(nodes[0], async move {
-        let _guard = OnDrop(move || {
+        let _guard = DropGuard::new((), move |()| {
             assert!(crate::now() > Instant(0));
             bump(&bumped);
         });

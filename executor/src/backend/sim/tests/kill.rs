@@ -3,6 +3,7 @@ use crate::Class;
 use crate::backend::sim::{SimTask, blocking, cores, now, shutdown_signal, spawn_local};
 use base::CoreId;
 use std::cell::RefCell;
+use std::mem::DropGuard;
 
 #[test]
 fn a_kill_drops_tasks_in_their_context_and_runs_nothing_of_the_node_again() {
@@ -13,7 +14,7 @@ fn a_kill_drops_tasks_in_their_context_and_runs_nothing_of_the_node_again() {
     sim.start(nodes[0], 2, move |core| {
         let (bumped, drops) = (bumped.clone(), drops.clone());
         Box::pin(async move {
-            let _guard = OnDrop(move || {
+            let _guard = DropGuard::new((), move |()| {
                 assert!(now() > Instant(0), "the clock can be read");
                 drops.borrow_mut().push((core, crate::backend::sim::core()));
                 drop(spawn_local(Class::Raft, async { unreachable!("nothing starts on a dead node") }));
@@ -73,7 +74,7 @@ fn tasks_can_be_awaited_detached_and_cancelled() {
             let four = spawn_local(Class::Foreground, async { 4 });
             drop(spawn_local(Class::Foreground, async move { bump(&bumped) }));
             let endless: SimTask<()> = spawn_local(Class::Scan, async move {
-                let _guard = OnDrop(move || bump(&drops));
+                let _guard = DropGuard::new((), move |()| bump(&drops));
                 std::future::pending().await
             });
             sleep(millis(1)).await;
@@ -98,7 +99,7 @@ fn stop_resolves_the_shutdown_signal_and_the_process_ends_with_its_last_main() {
         let dropped = dropped.clone();
         Box::pin(async move {
             drop(spawn_local(Class::Background, async move {
-                let _guard = OnDrop(move || bump(&dropped));
+                let _guard = DropGuard::new((), move |()| bump(&dropped));
                 std::future::pending::<()>().await
             }));
             shutdown_signal().await;
@@ -121,7 +122,7 @@ fn blocking_work_of_a_killed_node_is_dropped_unrun() {
     let (ran, bumped) = counter();
     let (dropped, drops) = counter();
     sim.spawn_on(nodes[0], async move {
-        let guard = OnDrop(move || {
+        let guard = DropGuard::new((), move |()| {
             assert!(crate::backend::sim::active());
             bump(&drops);
         });
@@ -145,7 +146,7 @@ fn dropping_the_world_drops_every_task() {
     for node in nodes {
         let drops = drops.clone();
         sim.spawn_on(node, async move {
-            let _guard = OnDrop(move || bump(&drops));
+            let _guard = DropGuard::new((), move |()| bump(&drops));
             sleep(Duration::from_secs(10)).await;
         });
     }

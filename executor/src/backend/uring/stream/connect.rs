@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::rc::Rc;
@@ -40,13 +41,13 @@ pub(crate) async fn connect(address: SocketAddr) -> io::Result<Stream> {
     // SAFETY: the handler owns the socket and the address, and never changes them.
     let op = unsafe { ring.start(Rc::clone(&state) as Rc<dyn Handler>, 0, entry.build()) };
     // An abandoned connect would keep its socket for minutes.
-    let cancel = scopeguard::guard(op, |op| ring.cancel(op));
+    let cancel = DropGuard::new(op, |op| ring.cancel(op));
     let completion = poll_fn(|cx| {
         state.waker.set(Some(cx.waker().clone()));
         state.completion.take().map_or(Poll::Pending, Poll::Ready)
     })
     .await;
-    scopeguard::ScopeGuard::into_inner(cancel);
+    DropGuard::dismiss(cancel);
     completion.count()?;
     let state = Rc::into_inner(state).expect("the ring releases a handler with its last completion");
     Ok(Stream::new(state.socket.into()))

@@ -201,6 +201,7 @@ mod tests {
     use super::super::testing::{NOW, TestCluster, heartbeat, labelled, peer, voter};
     use super::*;
     use proto::metapb::StoreState;
+    use std::assert_matches;
     use std::time::Duration;
 
     fn planned(env: &TestCluster) -> Option<&'static str> {
@@ -290,7 +291,7 @@ mod tests {
         env.region(2, &[voter(1), voter(2), voter(3), peer(4, PeerRole::Learner)]);
         let region = env.region_tree.by_id(1).expect("a region");
         let plan = check(&env.context(), region).expect("a plan");
-        assert!(matches!(plan.steps[0], Step::EnterJoint { .. }), "no peer is added: {plan:?}");
+        assert_matches!(plan.steps[0], Step::EnterJoint { .. }, "no peer is added: {plan:?}");
         // The checker waits while the learner's snapshot is in flight.
         let mut report = heartbeat(1, ("", ""), 2, &region.meta.peers.clone());
         report.pending_peers = vec![peer(4, PeerRole::Learner)];
@@ -339,8 +340,8 @@ mod tests {
         env.stores.get_mut(&1).expect("a store").state = StoreState::Offline;
         let region = env.region_tree.by_id(1).expect("a region");
         let steps = check(&env.context(), region).expect("a plan").steps;
-        assert!(matches!(steps[0], Step::AddLearner(new) if new.store_id == 4));
-        assert!(matches!(steps[1], Step::TransferLeader { from: 1, .. }));
+        assert_matches!(steps[0], Step::AddLearner(new) if new.store_id == 4);
+        assert_matches!(steps[1], Step::TransferLeader { from: 1, .. });
         assert!(matches!(steps[2], Step::EnterJoint { .. }) && matches!(steps[3], Step::LeaveJoint(2)));
         assert!(matches!(steps[4], Step::RemovePeer(old) if old.store_id == 1) && steps.len() == 5);
         env.config.enable_joint_consensus = false;

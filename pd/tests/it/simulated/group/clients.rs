@@ -144,7 +144,7 @@ pub(crate) async fn register_stores(observed: Rc<Observed>) {
         drop(client.bootstrap(store(1), first_region()).await);
     }
     observed.stores.borrow_mut().insert(1);
-    for id in 2.. {
+    for id in 2..u64::MAX {
         if client.put_store(store(id), None).await.is_ok() {
             observed.stores.borrow_mut().insert(id);
         }
@@ -158,7 +158,7 @@ fn store(id: u64) -> metapb::Store {
 
 /// Changes a setting through random members.
 pub(crate) async fn change_settings(observed: Rc<Observed>) {
-    for value in 1.. {
+    for value in 1..u64::MAX {
         let (acknowledged, _) = observed.setting.get();
         observed.setting.set((acknowledged, value));
         let index = executor::with_rng(|prng| prng.below(SLOTS as u64) as usize);

@@ -8,6 +8,7 @@ use executor::sim::{Sim, SimNode};
 use futures_util::FutureExt as _;
 use pd::{GroupError, PdConfig, PdError, PdServer};
 use pd_core::raft::Faults;
+use std::assert_matches;
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -135,7 +136,7 @@ impl World {
                         futures_util::select_biased! {
                             () = stop => break,
                             error = server.failed().fuse() => {
-                                assert!(matches!(error, PdError::Removed), "member {index} fails: {error}");
+                                assert_matches!(error, PdError::Removed, "member {index} fails: {error}");
                                 return free_slot();
                             }
                             () = executor::sleep(Duration::from_millis(20)).fuse() => {}

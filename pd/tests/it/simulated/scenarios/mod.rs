@@ -20,6 +20,7 @@ use pd_core::raft::Faults;
 use proto::rpc::CallContext;
 use proto::{metapb, pdpb};
 use serde_json::Value;
+use std::assert_matches;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -89,7 +90,7 @@ impl Cluster {
             let config = config.clone();
             Box::pin(async move {
                 let error = PdServer::start(config).await.expect("the member starts").failed().await;
-                assert!(matches!(error, pd::PdError::Removed), "{error}");
+                assert_matches!(error, pd::PdError::Removed, "{error}");
             })
         });
     }

@@ -1,5 +1,7 @@
 //! Conf changes and migrations must leave a region with a leader and a quorum.
 
+use std::assert_matches;
+
 use base::ShardId;
 use executor::sleep;
 use proto::eraftpb::ConfChangeType::AddNode;
@@ -70,7 +72,7 @@ fn a_leader_that_the_quorum_needs_does_not_step_down_to_migrate() {
         sleep(SETTLE).await;
         let ticket = MigrationTicket { region: REGION, source: ShardId(0), target: ShardId(1), migration_number: 1 };
         let result = migration::migrate(stores.host(1), &ticket, false).await;
-        assert!(matches!(result, Err(MigrationError::Region(RegionError::ServerIsBusy { .. }))), "{result:?}");
+        assert_matches!(result, Err(MigrationError::Region(RegionError::ServerIsBusy { .. })));
         assert!(stores.shard(1).is_leader(REGION));
     });
 }

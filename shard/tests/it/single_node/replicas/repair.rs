@@ -1,5 +1,7 @@
 //! A peer that waits for a snapshot while its region splits.
 
+use std::assert_matches;
+
 use executor::{Class, sleep};
 use proto::basalt::ReplicaRequest;
 use proto::metapb::PeerRole::Voter;
@@ -33,7 +35,7 @@ fn a_repair_does_not_erase_the_range_that_was_split_off_unless_the_leader_insist
         let record = ApplyingRecord { peer: Some(peer), ..Default::default() };
         let install = async || shard::snapshot::install_snapshot(&stores.shard(1), record.clone()).await;
         let first = install().await;
-        assert!(matches!(first, Err(RegionError::ServerIsBusy { .. })), "{first:?}");
+        assert_matches!(first, Err(RegionError::ServerIsBusy { .. }));
         assert_eq!(stores.region_on(1), whole);
         // By now the peer waits again.
         sleep(std::time::Duration::from_secs(10)).await;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use base::Prng;
 use tikv_client::transaction::ResolveLocksOptions;
-use tikv_client::{Error, Result, TimestampExt, Transaction, TransactionClient};
+use tikv_client::{Error, TimestampExt, Transaction, TransactionClient};
 
 use super::txn::{
-    ACCOUNTS, OPENING_BALANCE, Progress, account, balance, count, final_balances, pessimistic, spawn_readers,
+    ACCOUNTS, OPENING_BALANCE, Progress, Result, account, balance, count, final_balances, pessimistic, spawn_readers,
 };
 
 const CLIENTS: u64 = 6;
@@ -119,7 +119,7 @@ impl TransferLog {
         // `tikv-client` locks a key again when it is written, which hides a lost lock. After this check, only the
         // prewrite can detect one.
         if lock(txn, transfer).await? != (source, target) {
-            return Err(Error::StringError("a lock was lost, and another transaction changed the key".into()));
+            return Err(Error::StringError("a lock was lost, and another transaction changed the key".into()).into());
         }
         self.undetermined = Some(transfer);
         txn.commit().await.inspect_err(|error| eprintln!("a commit failed at {:?}: {error:?}", SystemTime::now()))?;

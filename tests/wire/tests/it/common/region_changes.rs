@@ -1,6 +1,7 @@
 //! Moves leaders, replaces peers and merges regions while a test runs.
 
 use std::collections::BTreeSet;
+use std::mem::DropGuard;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -60,7 +61,7 @@ pub(crate) fn while_regions_change(cluster: &Cluster, test: impl AsyncFnOnce(&Re
     let (done, changes) = (AtomicBool::new(false), RegionChanges::default());
     std::thread::scope(|scope| {
         scope.spawn(|| add_operators(cluster, &done, &changes));
-        scopeguard::defer!(done.store(true, Ordering::Relaxed));
+        let _done = DropGuard::new((), |()| done.store(true, Ordering::Relaxed));
         block_on(test(&changes));
     });
     assert!(changes.has_every_kind(), "{changes:?}");

@@ -14,6 +14,9 @@ use tikv_client::{
 };
 use tokio::task::{JoinHandle, JoinSet};
 
+/// The client's error is too large to pass by value.
+pub(crate) type Result<T> = std::result::Result<T, Box<tikv_client::Error>>;
+
 /// Number of accounts.
 pub(crate) const ACCOUNTS: u32 = 100;
 pub(super) const OPENING_BALANCE: i64 = 1000;
@@ -75,7 +78,7 @@ pub(crate) async fn open_bank(client: &TransactionClient) {
 }
 
 /// Transfers money between two accounts. After an error, the outcome is unknown.
-async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::Result<()> {
+async fn transfer(client: &TransactionClient, prng: &mut Prng) -> Result<()> {
     let from = prng.below(ACCOUNTS.into()) as u32;
     let to = (from + 1 + prng.below(u64::from(ACCOUNTS) - 1) as u32) % ACCOUNTS;
     let amount = prng.below(50) as i64;
@@ -88,19 +91,20 @@ async fn transfer(client: &TransactionClient, prng: &mut Prng) -> tikv_client::R
     result
 }
 
-async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> tikv_client::Result<()> {
+async fn move_money(txn: &mut Transaction, from: u32, to: u32, amount: i64) -> Result<()> {
     let source = balance(&txn.get(account(from)).await?.expect("an open account"));
     let target = balance(&txn.get(account(to)).await?.expect("an open account"));
     txn.put(account(from), (source - amount).to_string()).await?;
     txn.put(account(to), (target + amount).to_string()).await?;
-    txn.commit().await.map(drop)
+    txn.commit().await?;
+    Ok(())
 }
 
 /// Requests a timestamp with a timeout. `tikv-client` sets none, and may wait forever once PD's leader has died. Only a
 /// new client recovers from that.
-pub(crate) async fn timestamp(client: &TransactionClient) -> tikv_client::Result<Timestamp> {
+pub(crate) async fn timestamp(client: &TransactionClient) -> Result<Timestamp> {
     let timed_out = |_| tikv_client::Error::StringError("timed out waiting for a timestamp".into());
-    tokio::time::timeout(Duration::from_secs(5), client.current_timestamp()).await.map_err(timed_out)?
+    Ok(tokio::time::timeout(Duration::from_secs(5), client.current_timestamp()).await.map_err(timed_out)??)
 }
 
 /// Returns a timestamp, or `None` after an error or a timeout.
