@@ -80,7 +80,7 @@ test-one:
 check:
 	scripts/check.sh
 
-## The Python client tests (tests/python). Skipped without Python.
+## The Python client tests (tests/python).
 python: build
 	scripts/python.sh
 
@@ -122,7 +122,7 @@ throttled-test: build
 	export BASALT_TEST_CORES=$(or $(CORES),4) BASALT_BASALT__BACKGROUND_IO_MAX_BYTES_PER_SEC=$(or $(BUDGET),8MiB); \
 		(. scripts/lib.sh && nextest --package basalt-wire --test it); wire=$$?; scripts/python.sh && exit $$wire
 
-## Backups on the emulators of Azure Blob Storage and GCS. WHAT selects backends, commands or tpcc. Needs Go and conda.
+## Backups on the emulators of Azure Blob Storage and GCS. WHAT selects backends, commands or tpcc. Needs Go and Node.js.
 cloud-test:
 	scripts/cloud.sh $(WHAT) $(if $(filter tpcc,$(WHAT)),$(TIDB_FLAGS))
 

@@ -15,5 +15,6 @@ step "layering" python3 scripts/layering.py
 step "features" scripts/features.sh
 step "other languages" scripts/lint.sh
 step "cargo deny" scripts/deny.sh
-step "clippy" cargo clippy --release --workspace --all-targets -- -D warnings
-step "cargo doc" env RUSTDOCFLAGS="${RUSTDOCFLAGS:-} -D warnings" cargo doc --release --workspace --no-deps
+export CARGO_BUILD_WARNINGS=deny
+step "clippy" cargo clippy --release --workspace --all-targets --keep-going
+step "cargo doc" cargo doc --release --workspace --no-deps

@@ -5,7 +5,7 @@
 #   commands  Basalt's commands (tests/cloud). Options go to pytest.
 #   tpcc      TPC-C through an outage and a restore to a moment, with br and with the commands. Options go to tidb.sh.
 #
-# Needs Go, conda and openssl. BASALT_BIN overrides the server binary.
+# Needs Go, Node.js and openssl. BASALT_BIN overrides the server binary.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh

@@ -4,6 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
+# The newest that conda-forge has. Compiling a newer one would add minutes to a first run.
 version=0.19.0
 
 if conda_install cargo-deny "$version"; then

@@ -65,8 +65,3 @@ if [ ${#missing[@]} -gt 0 ]; then
   $sudo apt-get update -qq
   $sudo env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 fi
-
-command -v cargo >/dev/null || {
-  echo "basalt: please install Rust 1.95 or newer (https://rustup.rs)" >&2
-  exit 1
-}

@@ -158,10 +158,10 @@ trap 'rm -rf "$work"' EXIT
 cp -r "$BASALT_TARGET_DIR/dist/"* scripts/dist-test.sh "$work"
 cp "$BASALT_TARGET_DIR/release/examples/first_session" "$work/client"
 # Go builds the program of `go tool pprof` into its cache, which the namespaces may hide.
-if command -v go >/dev/null; then
+if use_go; then
   go build -o "$work/pprof" cmd/pprof
 else
-  echo "SKIPPED: the CPU profiles, since Go is not installed"
+  echo "SKIPPED: the CPU profiles, since Go is missing or too old"
 fi
 products=(package tarball cargo io-{uring,uring-basic,glommio,epoll})
 if [ "${BASALT_GLIBC:-oldest}" != system ]; then

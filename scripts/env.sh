@@ -1,8 +1,12 @@
 # shellcheck shell=bash
 # The build environment. Every script and make target sources this file; `. scripts/env.sh` in bash gives plain cargo the same.
 #
-# It installs missing system packages, chooses between a prebuilt and a compiled RocksDB, and keeps cargo's intermediate
-# products in the cache directory, where a new clone finds them (scripts/bin/cargo). CONTRIBUTING.md lists the variables.
+# It installs missing system packages, checks the toolchains, chooses between a prebuilt and a compiled RocksDB, and keeps
+# cargo's intermediate products in the cache directory, where a new clone finds them (scripts/bin/cargo). CONTRIBUTING.md
+# lists the variables.
+
+# shellcheck source=scripts/toolchain.sh
+. "$(dirname "${BASH_SOURCE[0]}")/toolchain.sh"
 
 # Prints the first of micromamba, mamba and conda that is installed.
 find_conda() {
@@ -116,7 +120,7 @@ set_up_build() {
   BASALT_CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/basalt
   BASALT_TARGET_DIR=$(cd "$BASALT_ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
   export BASALT_ROOT BASALT_CACHE BASALT_TARGET_DIR
-  mkdir -p "$BASALT_CACHE" && "$BASALT_ROOT/scripts/deps.sh" || return
+  mkdir -p "$BASALT_CACHE" && "$BASALT_ROOT/scripts/deps.sh" && require_build_tools || return
 
   # deps.sh has installed ccache if it can. A CC that differs between two builds would compile all C and C++ again.
   if command -v ccache >/dev/null; then

@@ -5,16 +5,13 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-if ! use_go; then
-  echo "faults: Go is needed to build the client (https://go.dev/dl)" >&2
-  exit 1
-fi
+use_go
 export PATH=$PATH:/usr/sbin:/sbin
 # Only hung disks need more packages, and without root the program refuses those.
 [ "$(id -u)" -ne 0 ] || scripts/deps.sh faults
 [ -n "${BASALT_BIN:-}" ] || build_basalt
 mkdir -p "$BASALT_TARGET_DIR"
 program=$(realpath "$BASALT_TARGET_DIR")/faults
-cc -Wall -Wextra -O2 -shared -fPIC -o "$program-clockstep.so" tests/interop/client-go/faults/clockstep/clockstep.c
+cc -std=c23 -Wall -Wextra -O2 -shared -fPIC -o "$program-clockstep.so" tests/interop/client-go/faults/clockstep/clockstep.c
 go build -C tests/interop/client-go -p 2 -buildvcs=false -o "$program" ./faults
 exec "$program" -binary "${BASALT_BIN:-$BASALT_TARGET_DIR/release/basalt}" -clockstep "$program-clockstep.so" "$@"

@@ -32,15 +32,15 @@ build_clients() (
   mkdir -p "$BASALT_CLIENT_GO/newest"
   nice go build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" ./...
   nice go build -p 2 -buildvcs=false -tags newest -modfile newest.mod -o "$BASALT_CLIENT_GO/newest/" ./...
-  ! use_go_for current || nice go -C current build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" .
+  nice go -C current build -p 2 -buildvcs=false -o "$BASALT_CLIENT_GO/" .
 )
 
 test_fault_checkers() {
   nice go -C tests/interop/client-go test -p 2 -vet=off ./faults
 }
 
-if ! use_go_for tests/interop/client-go; then
-  echo "SKIPPED: interop, since Go is missing or too old (https://go.dev/dl)"
+if ! use_go; then
+  echo "SKIPPED: interop, since Go is missing or too old"
   exit 0
 fi
 
@@ -61,9 +61,4 @@ step "build the Go clients" build_clients
 [ "${1:-}" != build ] || exit 0
 step "checkers of make faults" test_fault_checkers
 build_basalt
-left_out=()
-if ! use_go_for tests/interop/client-go/current; then
-  echo "SKIPPED: the current client-go, since Go is too old"
-  left_out=(-- --skip current_client)
-fi
-step "interop tests" wire_tests interop_pd:: interop_client_go:: authorization::client_go:: --run-ignored only "${left_out[@]}"
+step "interop tests" wire_tests interop_pd:: interop_client_go:: authorization::client_go:: --run-ignored only

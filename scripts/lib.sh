@@ -42,6 +42,7 @@ build_basalt() {
 
 # nextest ARGUMENT...: runs tests, each in its own process and with a timeout. Selecting no test is an error.
 nextest() {
+  # The newest that conda-forge has. Compiling a newer one would add minutes to a first run.
   local version=0.9.132
   local prefix=$BASALT_CACHE/cargo-nextest-$version
   [ -x "$prefix/bin/cargo-nextest" ] || conda_install cargo-nextest "$version" ||
@@ -64,20 +65,6 @@ wait_for_cluster() {
     fi
     sleep 0.1
   done
-}
-
-# Puts the installed Go on the path, or fails if there is none. No other toolchain is downloaded.
-use_go() {
-  export PATH=$PATH:/usr/local/go/bin GOTOOLCHAIN=local
-  command -v go >/dev/null
-}
-
-# use_go_for DIRECTORY: like use_go, but also fails if Go is too old for that directory's module.
-use_go_for() {
-  local needed
-  use_go || return
-  needed=$(sed -n 's/^go /go/p' "$(cd "$1" && go env GOMOD)")
-  printf '%s\n' "$needed" "$(go env GOVERSION)" | sort --version-sort --check=quiet
 }
 
 # with_go_module MODULE@VERSION SUM COMMAND...: runs the command in a temporary copy of a Go module that has this sum.

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
 shellcheck_version=0.11.0
-npm_packages=(@biomejs/biome@2.6.11 typescript@7.1.2 uplot@1.6.32)
+npm_packages=(@biomejs/biome@2.6.13 typescript@7.1.2 uplot@1.6.32)
 exempt=scripts/lint-exempt.txt
 
 lint_shell() {
@@ -38,7 +38,7 @@ lint_cpp() {
   manifest=$(cargo metadata --format-version 1 --filter-platform "$(rustc --print host-tuple)" |
     grep -o '"manifest_path":"[^"]*/librocksdb-sys-[^"]*' | cut -d'"' -f4)
   rocksdb=$(dirname "$manifest")/rocksdb
-  command=("$tools/bin/clang-tidy" --quiet -- -std=c++20 -Wall -Wextra -isystem "$rocksdb/include" -isystem "$rocksdb")
+  command=("$tools/bin/clang-tidy" --quiet -- -std=c++23 -Wall -Wextra -isystem "$rocksdb/include" -isystem "$rocksdb")
   # The command's paths include the versions of the tool and of RocksDB.
   inputs=$(
     echo "${command[*]}" && c++ --version &&
@@ -55,8 +55,8 @@ lint_cpp() {
 # Also checks that the console's copy of uPlot is that of the package.
 lint_javascript() {
   local tools file
-  if ! command -v npm >/dev/null; then
-    echo "SKIPPED: biome and tsc, since npm is not installed"
+  if ! require_node; then
+    echo "SKIPPED: biome and tsc, since Node.js is missing or too old"
     return
   fi
   tools=$(npm_install "${npm_packages[@]}")
@@ -89,7 +89,7 @@ vet() {
 lint_go() {
   local unformatted directories directory module
   if ! use_go; then
-    echo "SKIPPED: gofmt and go vet, since Go is not installed (https://go.dev/dl)"
+    echo "SKIPPED: gofmt and go vet, since Go is missing or too old"
     return
   fi
   unformatted=$(gofmt -l "$@")
@@ -99,10 +99,6 @@ lint_go() {
   fi
   mapfile -t directories < <(dirname "$@" | sort -u)
   for directory in "${directories[@]}"; do
-    if ! use_go_for "$directory"; then
-      echo "SKIPPED: go vet of $directory, since Go is too old"
-      continue
-    fi
     vet "$directory"
     # Files with the tag `newest` build against the dependencies of newest.mod.
     module=$(dirname "$(cd "$directory" && go env GOMOD)")

@@ -7,10 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-if ! use_go_for tests/interop/client-go; then
-  echo "mirror: Go is needed to build the clients (https://go.dev/dl)" >&2
-  exit 1
-fi
+use_go
 
 if [[ " $* " == *" --tikv-server"* ]]; then
   BASALT_STOCK_PD=$(scripts/interop.sh pd | tail -n 1)

@@ -6,7 +6,7 @@ oldest_glibc=2.28
 
 # Installs the toolchain unless it is in the cache, and prints its directory.
 portable_toolchain() {
-  local gcc=14.3.0 platform
+  local gcc=16.2.0 platform
   platform=linux-$(uname -m | sed 's/^x86_//')
   if ! conda_install "gxx_impl_$platform" "$gcc" "sysroot_$platform==$oldest_glibc"; then
     echo "basalt: failed to install GCC $gcc for glibc $oldest_glibc, which needs micromamba, mamba or conda." \
@@ -16,7 +16,7 @@ portable_toolchain() {
   echo "$BASALT_CACHE/gxx_impl_$platform-$gcc"
 }
 
-# Makes cargo compile and link with the toolchain. The C++ runtime is linked statically, because old systems lack C++20's.
+# Makes cargo compile and link with the toolchain. The C++ runtime is linked statically, because old systems lack GCC 16's.
 use_portable_toolchain() {
   local prefix tools
   prefix=$(portable_toolchain) || return

@@ -5,10 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/lib.sh
 
-if ! use_go; then
-  echo "soak: Go is needed to build the client (https://go.dev/dl)" >&2
-  exit 1
-fi
+use_go
 [ -n "${BASALT_BIN:-}" ] || build_basalt
 mkdir -p "$BASALT_TARGET_DIR"
 program=$(realpath "$BASALT_TARGET_DIR")/soak

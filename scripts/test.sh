@@ -91,8 +91,8 @@ done
 scripts/deps.sh check
 [[ $selected != *" console "* || -n ${CHROMIUM:-} ]] || scripts/deps.sh console ||
   echo "basalt: the tests of the console will be skipped" >&2
-use_go_for tests/interop/client-go/current ||
-  echo "basalt: Go is missing or old, so some tests of stock clients will be skipped" >&2
+use_go || echo "basalt: the tests with client-go, the stock PD and TiDB will be skipped" >&2
+require_node || echo "basalt: the lints of JavaScript will be skipped" >&2
 
 rm -rf "$logs"
 mkdir -p "$logs"

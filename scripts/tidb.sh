@@ -95,14 +95,10 @@ case $command in
     ;;
 esac
 
-if ! use_go_for tests/tidb; then
-  reason="Go is missing or older than tests/tidb/go.mod asks (https://go.dev/dl)"
-  if [[ $command == build || $command == test ]]; then
-    echo "SKIPPED: tidb $command, since $reason"
-    exit 0
-  fi
-  echo "basalt: failed to build TiDB: $reason" >&2
-  exit 1
+if ! use_go; then
+  [[ $command == build || $command == test ]] || exit 1
+  echo "SKIPPED: tidb $command, since Go is missing or too old"
+  exit 0
 fi
 
 [ "$command" = realtikv ] || build_once "$BASALT_TIDB/tidb-server" "TiDB $release" build_tidb

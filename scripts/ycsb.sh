@@ -98,10 +98,7 @@ phase() {
 }
 
 if [ ! -x "$ycsb/go-ycsb" ] || [[ ${1:-} == build && ! -x $ycsb/go-ycsb-tls ]]; then
-  if ! use_go; then
-    echo "ycsb: Go is needed to build go-ycsb (https://go.dev/dl)" >&2
-    exit 1
-  fi
+  use_go
   step "build go-ycsb $version" with_go_module "github.com/pingcap/go-ycsb@$version" "$sum" build_ycsb >&2
 fi
 if [ "${1:-}" = build ]; then

@@ -35,7 +35,7 @@ def hover_heat_map(page, height: float) -> None:
 
 def test_a_cluster_under_load_and_then_an_outage(start, console):
     with start(nodes=3, pds=3, cores=2) as (cluster, about):
-        for store, zone in zip(cluster.stores, "abc"):
+        for store, zone in zip(cluster.stores, "abc", strict=True):
             cluster.http(f"store/{store.id}/label", {"zone": zone})
         leader = leader_member(about)
         follower = next(member for member in about["pds"] if member is not leader)

@@ -9,6 +9,7 @@ import subprocess
 import time
 import urllib.request
 from contextlib import contextmanager, suppress
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -111,7 +112,7 @@ def test_a_node_gets_no_port_that_pd_has_for_another_store(tmp_path):
     # A new namespace has the ports 32768 to 60999, and a listener gets one of the lower half if any is free.
     before = ports("")
     edges = [32767, *sorted(before[1:]), 46885]
-    others = [f"{low + 1}-{high - 1}" for low, high in zip(edges, edges[1:]) if high - low > 1]
+    others = [f"{low + 1}-{high - 1}" for low, high in pairwise(edges) if high - low > 1]
     assert set(ports(",".join(others))).isdisjoint(before)
 
 

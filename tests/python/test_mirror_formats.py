@@ -57,4 +57,4 @@ def test_a_stored_gap_has_its_keys_reconciled(mirror):
         mirror.target.plant(dict.fromkeys(keys, b"planted"))
         mirror.source.etcd_put(b"/basalt/mirror/gaps/stored", GAP)
         mirror.catch_up()
-        assert read(mirror.target, b"k") == dict(zip(keys, [b"planted", b"1", b"1", b"planted"]))
+        assert read(mirror.target, b"k") == dict(zip(keys, [b"planted", b"1", b"1", b"planted"], strict=True))

@@ -38,7 +38,7 @@ class Site:
         return [keyspace["name"] for keyspace in self.ctl.json("keyspace")]
 
     def store(self):
-        return dict(zip(*(line.split() for line in self.ctl("store").splitlines())))
+        return dict(zip(*(line.split() for line in self.ctl("store").splitlines()), strict=False))
 
     def http(self, method, path):
         request = urllib.request.Request(f"http://{self.address}{path}", method=method)

@@ -218,7 +218,7 @@ def test_force_false_does_not_force(pd, stores):
 
 
 def test_two_members_start_and_keep_a_priority_across_a_restart(tmp_path):
-    members = dict(zip("ab", free_addresses(2)))
+    members = dict(zip("ab", free_addresses(2), strict=True))
     initial = ",".join(f"{name}=http://{address}" for name, address in members.items())
 
     def start(stack):

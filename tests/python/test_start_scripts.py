@@ -84,7 +84,7 @@ def test_pd_members_meet_at_peer_urls_and_advertise_client_urls(deployment):
 
     def start(config):
         (deployment.root / "pd.toml").write_text(config)
-        for index, (client, peer) in enumerate(zip(clients, peers)):
+        for index, (client, peer) in enumerate(zip(clients, peers, strict=True)):
             flags = [f"--client-urls=http://{client}", f"--advertise-client-urls=http://{client}"]
             flags += [f"--peer-urls=http://{peer}", f"--advertise-peer-urls=http://{peer}"]
             flags += [f"--name=pd-{index}", f"--initial-cluster={cluster}", f"--log-file=log/pd-{index}.log"]

@@ -6,8 +6,6 @@ TiDB 8.5 lacks gb18030_chinese_ci. Later versions have MySQL's weights, so that 
 coprocessor/src/types/collation/weights.rs describes the format.
 """
 
-from __future__ import annotations
-
 import argparse
 import struct
 import sys

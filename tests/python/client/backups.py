@@ -6,7 +6,6 @@ import random
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Optional, Union
 
 from google.protobuf.message import Message
 
@@ -19,12 +18,12 @@ from .protos import kv, pdpb
 
 COMMAND_SECONDS = 120
 
-Word = Union[str, int, os.PathLike]
+type Word = str | int | os.PathLike
 Pairs = dict[bytes, bytes]
 
 
 @contextmanager
-def running(cluster: Optional[Cluster], *words: Word) -> Iterator["subprocess.Popen[str]"]:
+def running(cluster: Cluster | None, *words: Word) -> Iterator[subprocess.Popen[str]]:
     """A command in the background, which does not outlive the block."""
     command = [os.fspath(binary()), *map(str, words), "--json", *(["--pd", cluster.pd_address] if cluster else [])]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -34,31 +33,31 @@ def running(cluster: Optional[Cluster], *words: Word) -> Iterator["subprocess.Po
             process.kill()
 
 
-def summary_of(process: "subprocess.Popen[str]") -> dict:
+def summary_of(process: subprocess.Popen[str]) -> dict:
     """The summary of a command that must succeed, with its standard error as `messages`."""
     output, messages = process.communicate(timeout=COMMAND_SECONDS)
     assert process.returncode == 0, messages
     return {**json.loads(output), "messages": messages}
 
 
-def failure_of(process: "subprocess.Popen[str]") -> str:
+def failure_of(process: subprocess.Popen[str]) -> str:
     """The standard error of a command that must fail."""
     output, messages = process.communicate(timeout=COMMAND_SECONDS)
     assert (process.returncode, output) == (1, ""), messages
     return messages
 
 
-def succeeds(cluster: Optional[Cluster], *words: Word) -> dict:
+def succeeds(cluster: Cluster | None, *words: Word) -> dict:
     with running(cluster, *words) as process:
         return summary_of(process)
 
 
-def fails(cluster: Optional[Cluster], *words: Word) -> str:
+def fails(cluster: Cluster | None, *words: Word) -> str:
     with running(cluster, *words) as process:
         return failure_of(process)
 
 
-def within(prefix: bytes) -> "list[str]":
+def within(prefix: bytes) -> list[str]:
     """The flags that select the keys with a prefix."""
     return ["--hex", "--start", prefix.hex(), "--end", (prefix + b"\xff").hex()]
 
@@ -72,7 +71,7 @@ def random_pairs(prefix: bytes, count: int, longest: int = 600) -> Pairs:
 def ask(cluster: Cluster, key: bytes, request: Message, plain: bool = False) -> Message:
     """The answer of the region of `key`, which may still be splitting. A `plain` key is stored unencoded."""
 
-    def attempt() -> "list[Message]":
+    def attempt() -> list[Message]:
         lookup = pdpb.GetRegionRequest(header=cluster.header, region_key=key if plain else encoded(key))
         place = cluster.pd.GetRegion(lookup, timeout=COMMAND_SECONDS)
         if not place.leader.id:
@@ -83,7 +82,7 @@ def ask(cluster: Cluster, key: bytes, request: Message, plain: bool = False) -> 
     return wait_for("a region to answer", attempt)[0]
 
 
-def write(cluster: Cluster, pairs: "dict[bytes, Optional[bytes]]") -> None:
+def write(cluster: Cluster, pairs: dict[bytes, bytes | None]) -> None:
     """Commits each key on its own; `None` deletes it."""
     start = cluster.timestamps(1)
     for key, value in pairs.items():
@@ -112,7 +111,7 @@ def raw_write(cluster: Cluster, pairs: Pairs, ttl: int = 0) -> None:
         assert not ask(cluster, key, request, plain=cluster.api_version != kv.V2).error
 
 
-def raw_read(cluster: Cluster, keys: "Union[Pairs, list[bytes]]") -> Pairs:
+def raw_read(cluster: Cluster, keys: Pairs | list[bytes]) -> Pairs:
     """Those of the raw keys that exist."""
     answers = {key: ask(cluster, key, kv.RawGetRequest(key=key), plain=cluster.api_version != kv.V2) for key in keys}
     return {key: answer.value for key, answer in answers.items() if not answer.not_found}

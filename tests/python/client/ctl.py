@@ -2,7 +2,7 @@
 
 import json
 import subprocess
-from typing import Any, Optional
+from typing import Any
 
 from .process import binary
 
@@ -15,7 +15,7 @@ class Ctl:
     def __init__(self, pd: str, *flags: str):
         self.command = [str(binary()), "ctl", "--pd", pd, *flags]
 
-    def run(self, *arguments: str, stdout: Optional[int] = subprocess.PIPE) -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str, stdout: int | None = subprocess.PIPE) -> subprocess.CompletedProcess[str]:
         """Runs a command, whatever its outcome."""
         command = [*self.command, *arguments]
         return subprocess.run(

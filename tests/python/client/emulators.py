@@ -49,7 +49,7 @@ class Emulator:
     """Serves while it is entered. Its data and its log are in `directory`, which it creates."""
 
     scheme: str
-    secrets: "list[str]"
+    secrets: list[str]
     """Parts of the credentials, which no log may have."""
 
     def __init__(self, directory: Path) -> None:
@@ -68,12 +68,12 @@ class Emulator:
         self._process.kill()
         self._process.wait()
 
-    def url(self, prefix: str, bucket: str = BUCKET, **changes: "str | None") -> str:
+    def url(self, prefix: str, bucket: str = BUCKET, **changes: str | None) -> str:
         """It names the endpoint and the credentials. `changes` replace parameters, and `None` removes one."""
         parameters = self._parameters() | {name.replace("_", "-"): value for name, value in changes.items()}
         return f"{self.scheme}://{bucket}/{prefix}?" + urlencode({k: v for k, v in parameters.items() if v is not None})
 
-    def names(self, prefix: str) -> "list[str]":
+    def names(self, prefix: str) -> list[str]:
         """The first page of the objects whose names start with `prefix`."""
         raise NotImplementedError
 
@@ -107,11 +107,11 @@ class Emulator:
         with socket.socket() as probe:
             return probe.connect_ex((HOST, self.port)) == 0
 
-    def _program(self) -> "tuple[list[str], dict[str, str]]":
+    def _program(self) -> tuple[list[str], dict[str, str]]:
         """The command and its environment."""
         raise NotImplementedError
 
-    def _parameters(self) -> "dict[str, str]":
+    def _parameters(self) -> dict[str, str]:
         raise NotImplementedError
 
     def _create_bucket(self) -> None:
@@ -128,7 +128,7 @@ class Azurite(Emulator):
     _VERSION = "2019-12-12"
 
     def _program(self):
-        command = [os.environ["BASALT_NODE"], os.environ["BASALT_AZURITE"], "--disableTelemetry"]
+        command = ["node", os.environ["BASALT_AZURITE"], "--disableTelemetry"]
         command += ["--blobHost", HOST, "--blobPort", str(self.port), "--location", str(self.directory)]
         return command, {"AZURITE_ACCOUNTS": f"{self.account}:{self.key}"}
 
@@ -229,7 +229,7 @@ class FakeGcs(Emulator):
         _send(urllib.request.Request(f"{self.origin}/storage/v1/b?project=test", body, headers))
 
 
-def _run(command: "list[str]") -> int:
+def _run(command: list[str]) -> int:
     with TemporaryDirectory() as place, Azurite(Path(place, "azure")) as azure, FakeGcs(Path(place, "gcs")) as gcs:
         urls = {"BASALT_TEST_AZURE_URL": azure.url("suite"), "BASALT_TEST_GCS_URL": gcs.url("suite")}
         return subprocess.call(command, env=os.environ | urls)

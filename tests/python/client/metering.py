@@ -21,7 +21,7 @@ class Subscriber:
         self.items: dict[bytes, list] = defaultdict(list)
         """The items of each tag, in the order in which they came."""
 
-    def __enter__(self) -> "Subscriber":
+    def __enter__(self) -> Subscriber:
         self._reader.start()
         return self
 

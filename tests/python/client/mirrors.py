@@ -97,7 +97,7 @@ class Site(Cluster):
         """Whether the mirror has a live GC barrier here."""
         return any("basalt-mirror" in point["name"] for point in self.ctl.json("gc")["points"])
 
-    def plant(self, changes: "dict[bytes, bytes | None]") -> None:
+    def plant(self, changes: dict[bytes, bytes | None]) -> None:
         """Changes a standby's transactional keys at its frontier, with the call of the mirror itself."""
         for key, value in changes.items():
             record, client = self.record(), self.client(key).using(cluster_id=self.id)
@@ -131,7 +131,7 @@ class Commands:
         return {**json.loads(done.stdout), "messages": done.stderr}
 
     @contextmanager
-    def running(self, *words: Word) -> Iterator["subprocess.Popen[bytes]"]:
+    def running(self, *words: Word) -> Iterator[subprocess.Popen[bytes]]:
         """`basalt mirror run`, which is killed at the end of the block."""
         with (
             self.log.open("ab") as log,
@@ -142,7 +142,7 @@ class Commands:
             finally:
                 run.kill()
 
-    def _command(self, words: Sequence[Word]) -> "list[str]":
+    def _command(self, words: Sequence[Word]) -> list[str]:
         return [str(word) for word in (binary(), "mirror", *words, *self.flags, "--json")]
 
 
@@ -153,7 +153,7 @@ class Mirror(Commands):
         super().__init__(source.root.with_name("mirror.log"), ["--from", source.pd_address, "--to", target.pd_address])
         self.source, self.target = source, target
 
-    def reversed(self) -> "Mirror":
+    def reversed(self) -> Mirror:
         return Mirror(self.target, self.source)
 
     def only(self, site: Site) -> Commands:
@@ -174,7 +174,7 @@ class Mirror(Commands):
         return record["frontier"] if record["role"] == "standby" and record["frontier"] >= least else 0
 
     @contextmanager
-    def following(self, *start_flags: Word) -> Iterator["subprocess.Popen[bytes]"]:
+    def following(self, *start_flags: Word) -> Iterator[subprocess.Popen[bytes]]:
         """Starts the mirror, and runs it within the block. The target has caught up when the block begins."""
         self("start", *start_flags)
         with self.running() as run:

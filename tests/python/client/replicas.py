@@ -1,7 +1,7 @@
 """Clusters of three nodes whose replicas stay where they are."""
 
 import time
-from typing import Callable
+from collections.abc import Callable
 
 import grpc
 
@@ -38,7 +38,7 @@ def settle(cluster: Cluster) -> None:
 def wait_for_migrations(cluster: Cluster) -> None:
     """With several cores, the parts of a split migrate, which moves their leaders."""
 
-    def state() -> "list[object]":
+    def state() -> list[object]:
         moves = [store.metric("basalt_shard_moves_in_total") for store in cluster.stores]
         return [moves, [region["leader"] for region in cluster.http("regions")["regions"]]]
 
@@ -51,7 +51,7 @@ def wait_for_migrations(cluster: Cluster) -> None:
         wait_for("the migrations to end", is_steady)
 
 
-def followers(cluster: Cluster, leader: Client) -> "list[Store]":
+def followers(cluster: Cluster, leader: Client) -> list[Store]:
     """Returns the stores other than the leader's."""
     return [store for store in cluster.stores if store is not leader.store]
 

@@ -21,7 +21,7 @@ class Server:
             self.process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors))
         stack.callback(self.kill)
 
-    def ready(self) -> "dict[str, Any]":
+    def ready(self) -> dict[str, Any]:
         """Waits until the process serves, and returns its description."""
         output = self.process.stdout
         assert output

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from .cluster import CALL_SECONDS, Store
 
 
-def send(status: str, line: str, body: object = None) -> "tuple[int, str]":
+def send(status: str, line: str, body: object = None) -> tuple[int, str]:
     """The status and the text of the response to a request such as `POST /config`."""
     method, path = line.split()
     request = urllib.request.Request(status + path, None if body is None else json.dumps(body).encode(), method=method)
@@ -21,13 +21,13 @@ def send(status: str, line: str, body: object = None) -> "tuple[int, str]":
             return error.code, error.read().decode()
 
 
-def change(store: Store, values: "Mapping[str, object]") -> None:
+def change(store: Store, values: Mapping[str, object]) -> None:
     code, text = send(store.status, "POST /config", values)
     assert code == 200, text
 
 
 @contextmanager
-def changed(store: Store, values: "Mapping[str, object]") -> Iterator[None]:
+def changed(store: Store, values: Mapping[str, object]) -> Iterator[None]:
     """Settings that apply within the block."""
     change(store, values)
     try:

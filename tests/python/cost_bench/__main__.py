@@ -22,7 +22,7 @@ Costs = dict[str, dict[str, float]]
 """For each case, each figure per operation."""
 
 
-def measure(program: Path, names: "list[str]", dumps: "Path | None", costs: Costs) -> None:
+def measure(program: Path, names: list[str], dumps: Path | None, costs: Costs) -> None:
     """Runs cases with the same number of regions on one cluster: under callgrind if `dumps` is given."""
     regions = CASES[names[0]].regions
     with tempfile.TemporaryDirectory(prefix="basalt-costs-") as root, ExitStack() as stack:
@@ -51,7 +51,7 @@ def measure(program: Path, names: "list[str]", dumps: "Path | None", costs: Cost
             costs[name] |= {figure: count / operations for figure, count in sum(counts, Counter()).items()}
 
 
-def measure_build(program: Path, names: "list[str]", dumps: Path) -> Costs:
+def measure_build(program: Path, names: list[str], dumps: Path) -> Costs:
     shutil.rmtree(dumps, ignore_errors=True)
     dumps.mkdir(parents=True)
     costs: Costs = defaultdict(dict)
@@ -61,7 +61,7 @@ def measure_build(program: Path, names: "list[str]", dumps: Path) -> Costs:
     return costs
 
 
-def show(names: "list[str]", builds: "list[Costs]") -> None:
+def show(names: list[str], builds: list[Costs]) -> None:
     print(
         f"{'per operation, on all nodes':40}{'this build':>12}"
         + (f"{'baseline':>12}{'ratio':>8}" if builds[1:] else "")

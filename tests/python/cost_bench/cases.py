@@ -32,13 +32,13 @@ class Session:
         self.clients = [cluster.client(key(number)) for number in range(0, KEYS, self.keys_per_region)]
         self.streams = {store: stack.enter_context(Stream(store, seconds=3600)) for store in cluster.stores}
 
-    def sample(self, count: int) -> "list[int]":
+    def sample(self, count: int) -> list[int]:
         return self.random.sample(range(KEYS), count)
 
     def value(self, size: int = ROW_BYTES) -> bytes:
         return self.random.randbytes(size)
 
-    def ask(self, requests: "list[tuple[int, Message]]") -> "list[Message]":
+    def ask(self, requests: list[tuple[int, Message]]) -> list[Message]:
         """Sends each request to the leader of its key number, in one message per store. Fails on any error."""
         messages = defaultdict(list)
         for number, request in requests:
@@ -51,16 +51,16 @@ class Session:
                 raise RuntimeError(f"a request has failed: {response}")
         return responses
 
-    def commit(self, numbers: "list[int]", size: int = ROW_BYTES) -> int:
+    def commit(self, numbers: list[int], size: int = ROW_BYTES) -> int:
         """Writes each key in a one-phase transaction of its own."""
         first = self.cluster.timestamps(2 * len(numbers))
         options = {"try_one_pc": True, "use_async_commit": True, "min_commit_ts": first + len(numbers)}
         puts = [calls.put(key(number), self.value(size)) for number in numbers]
         prewrites = [calls.prewrite(first + index, put, **options) for index, put in enumerate(puts)]
-        assert all(response.one_pc_commit_ts for response in self.ask(list(zip(numbers, prewrites))))
+        assert all(response.one_pc_commit_ts for response in self.ask(list(zip(numbers, prewrites, strict=True))))
         return len(numbers)
 
-    def read(self, numbers: "list[int]") -> int:
+    def read(self, numbers: list[int]) -> int:
         """Reads each key at a timestamp of its own."""
         first = self.cluster.timestamps(len(numbers))
         responses = self.ask([(number, calls.get(key(number), first + index)) for index, number in enumerate(numbers)])
@@ -93,7 +93,7 @@ def transaction(session: Session) -> int:
     rows = {first + index: numbers[index::4] for index in range(4)}
     keys = {start: [key(number) for number in own] for start, own in rows.items()}
 
-    def step(request: "Callable[[int], Message]") -> None:
+    def step(request: Callable[[int], Message]) -> None:
         session.ask([(own[0], request(start)) for start, own in rows.items()])
 
     for row in range(4):
@@ -111,7 +111,7 @@ def large_put(session: Session) -> int:
 
 
 class Case(NamedTuple):
-    round: "Callable[[Session], int]"
+    round: Callable[[Session], int]
     """Sends one round, and returns its number of operations."""
     rounds: int
     regions: int = 1
@@ -136,7 +136,7 @@ def spread(cluster: Cluster, regions: int) -> None:
     share = -(-regions // len(cluster.stores))
     parts = [bounds[first : first + share] for first in range(0, regions, share)]
     cluster.split(bounds[0], *(part[0] for part in parts[1:]))
-    for store, part in zip(cluster.stores, parts):
+    for store, part in zip(cluster.stores, parts, strict=False):
 
         def is_leader(store=store, first=part[0]) -> bool:
             place = cluster.place(first)

@@ -54,7 +54,7 @@ def tagged_get(session: Session) -> int:
     return len(numbers)
 
 
-LOADS: "dict[str, Callable[[Session], int]]" = {"get": get, "tagged-get": tagged_get}
+LOADS: dict[str, Callable[[Session], int]] = {"get": get, "tagged-get": tagged_get}
 
 
 def in_allocator(dump: Path) -> int:
@@ -64,7 +64,7 @@ def in_allocator(dump: Path) -> int:
     return sum(int(count.replace(",", "")) for count in re.findall(r"^ *([\d,]+) .*:_?mi_\w+", table, re.MULTILINE))
 
 
-def measure(program: Path, is_subscribed: bool, dumps: Path) -> "dict[str, float]":
+def measure(program: Path, is_subscribed: bool, dumps: Path) -> dict[str, float]:
     """Returns the instructions per get of each load, on a cluster of one node."""
     dumps.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="basalt-metering-") as root, ExitStack() as stack:

@@ -29,9 +29,9 @@ class Instructions:
         self.clock.write_bytes(bytes(8 * (time.CLOCK_BOOTTIME + 1)))
         self.library = root / "slow_clock.so"
         source = Path(__file__).with_name("slow_clock.cc")
-        subprocess.run(["c++", "-std=c++20", "-O2", "-shared", "-fPIC", "-o", self.library, source], check=True)
+        subprocess.run(["c++", "-std=c++23", "-O2", "-shared", "-fPIC", "-o", self.library, source], check=True)
 
-    def command(self, binary: Path) -> "list[str]":
+    def command(self, binary: Path) -> list[str]:
         # Valgrind takes minutes to read debug information. The symbols stay.
         stripped = self.root / "basalt"
         subprocess.run(["objcopy", "--strip-debug", binary, stripped], check=True)
@@ -39,17 +39,17 @@ class Instructions:
         options = ["--tool=callgrind", "--quiet", "--instr-atstart=no", f"--vgdb-prefix={self.root}/vgdb"]
         return ["env", *environment, "valgrind", *options, f"--callgrind-out-file={self.root}/dump.%p", str(stripped)]
 
-    def prepare(self, stores: "list[Store]") -> None:
+    def prepare(self, stores: list[Store]) -> None:
         with self.clock.open("r+b") as file:
             for clock in SLOW_CLOCKS:
                 # A moment ahead, so that no clock goes back.
                 os.pwrite(file.fileno(), struct.pack("=q", time.clock_gettime_ns(clock) + 50_000_000), 8 * clock)
         self._tell(stores, "instrumentation", "on")
 
-    def start(self, stores: "list[Store]") -> None:
+    def start(self, stores: list[Store]) -> None:
         self._tell(stores, "zero")
 
-    def stop(self, stores: "list[Store]", case: str) -> "list[Counter[str]]":
+    def stop(self, stores: list[Store], case: str) -> list[Counter[str]]:
         self._tell(stores, "dump")
         counts = []
         for number, store in enumerate(stores):
@@ -60,13 +60,13 @@ class Instructions:
             counts.append(Counter(instructions=int(text.rpartition("\ntotals:")[2])))
         return counts
 
-    def _tell(self, stores: "list[Store]", *words: str) -> None:
+    def _tell(self, stores: list[Store], *words: str) -> None:
         for store in stores:
             command = ["vgdb", f"--vgdb-prefix={self.root}/vgdb", f"--pid={store.pid}", *words]
             subprocess.run(command, check=True, capture_output=True, timeout=TOOL_SECONDS)
 
 
-def _complete(dump: Path) -> "str | None":
+def _complete(dump: Path) -> str | None:
     text = dump.read_text()
     return text if re.search(r"\ntotals: \d+\n$", text) else None
 
@@ -83,21 +83,24 @@ class Counters:
         ("engine writes", "basalt_core_engine_writes_total"),
     )
 
-    def command(self, binary: Path) -> "list[str]":
+    def command(self, binary: Path) -> list[str]:
         return [str(binary)]
 
-    def prepare(self, stores: "list[Store]") -> None:
+    def prepare(self, stores: list[Store]) -> None:
         self.pids = {store.pid for store in stores}
 
-    def start(self, stores: "list[Store]") -> None:
+    def start(self, stores: list[Store]) -> None:
         # A reading costs thousands of allocations itself, which two readings in a row show.
         first, self.before = [[self._read(store) for store in stores] for _ in range(2)]
-        self.reading = [second - one for one, second in zip(first, self.before)]
+        self.reading = [second - one for one, second in zip(first, self.before, strict=True)]
 
-    def stop(self, stores: "list[Store]", case: str) -> "list[Counter[str]]":
-        return [self._read(store) - before - own for store, before, own in zip(stores, self.before, self.reading)]
+    def stop(self, stores: list[Store], case: str) -> list[Counter[str]]:
+        return [
+            self._read(store) - before - own
+            for store, before, own in zip(stores, self.before, self.reading, strict=True)
+        ]
 
-    def _read(self, store: Store) -> "Counter[str]":
+    def _read(self, store: Store) -> Counter[str]:
         metrics: Counter[str] = Counter()
         with urllib.request.urlopen(f"{store.status}/metrics", timeout=TOOL_SECONDS) as page:
             for name, value in re.findall(r"^(basalt_\w+_total)(?:\{.*\})? (\d+)$", page.read().decode(), re.MULTILINE):
@@ -115,7 +118,7 @@ class Counters:
         return counts
 
 
-def _segments(sender: int, receivers: "set[int]") -> int:
+def _segments(sender: int, receivers: set[int]) -> int:
     """Counts the data segments of open connections. On loopback, each send of up to 64 KiB is one."""
     command = ["ss", "--tcp", "--numeric", "--info", "--processes", "--oneline", "--no-header"]
     sockets = {}

@@ -20,7 +20,7 @@ storage.reserve-space = "0MiB"
 
 
 def start_cluster(
-    stack: ExitStack, root: Path, program: Path, meter: "Counters | Instructions", nodes: int = 3, config: str = ""
+    stack: ExitStack, root: Path, program: Path, meter: Counters | Instructions, nodes: int = 3, config: str = ""
 ) -> Cluster:
     (root / "node.toml").write_text(CONFIG + config)
     pd_flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}"]

@@ -21,7 +21,7 @@ READ_KEYS, GETS_PER_SECOND, SECONDS = 2_000_000, 1000, 10
 WRITTEN_KEYS, BATCHES_PER_SECOND, BATCH, VALUE_BYTES = 60_000, 200, 64, 1000
 
 
-def gets(bed: Testbed, results: Path, *flags: str) -> "dict[str, Any]":
+def gets(bed: Testbed, results: Path, *flags: str) -> dict[str, Any]:
     command = [binary(), "perf", "run", "batched-get", "--pd", bed.cluster.pd_address, f"--keys={READ_KEYS}"]
     subprocess.run([*command, f"--json={results}", *flags], check=True, capture_output=True)
     return json.loads(results.read_text())

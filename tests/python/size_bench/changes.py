@@ -84,7 +84,7 @@ def under_load(stack, root, rounds=5):
             rate, seconds = commit(bed, 4, *half)
         times[subscriber].append(seconds / rate)
     for subscriber in watch, log:
-        ratios = sorted(ours / alone for ours, alone in zip(times[subscriber], times[nullcontext]))
+        ratios = sorted(ours / alone for ours, alone in zip(times[subscriber], times[nullcontext], strict=True))
         print(f"CPU per commit with a {subscriber.__name__}, over none:", *(f"{ratio:.2f}" for ratio in ratios))
     with watch(bed) as lags:
         commit(bed, 20, *half)

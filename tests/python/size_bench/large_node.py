@@ -127,7 +127,7 @@ def update(bed, prefixes, minutes):
             count += sum(pool.map(lambda first: update_for_a_minute(bed, prefixes[first::2]), range(2)))
         old = count - bed.metric("shard_gc_deleted_total") - bed.metric("shard_gc_filtered_total")
         written = count * (len(row_key(PLACEHOLDER, 0)) + VALUE_BYTES)
-        scanned, stored = ((now - then) / written for now, then in zip(counters(), before))
+        scanned, stored = ((now - then) / written for now, then in zip(counters(), before, strict=True))
         print(f"minute {minute}: {count} updates, {old / ROWS / len(prefixes):.3f} old versions a row; ", end="")
         print(f"per byte written, {scanned:.3f} read for sizes and {stored:.1f} written to the disk", flush=True)
 

@@ -133,11 +133,11 @@ def cpu(args):
 
             for number in range(args.pairs):
                 turns = {bed: turn(bed) for bed in ((alone, source) if number % 2 else (source, alone))}
-                pairs.append([ours / theirs for ours, theirs in zip(turns[source], turns[alone])])
+                pairs.append([ours / theirs for ours, theirs in zip(turns[source], turns[alone], strict=True)])
             succeeds(None, *words("verify", source, target))
             regions = [bed.cluster.http("stats/region")["count"] for bed in (alone, source)]
             assert regions[0] == regions[1], f"the clusters are not comparable: they have {regions} regions"
-    for what, ratios in zip(("rate of commits", "CPU per commit"), zip(*pairs)):
+    for what, ratios in zip(("rate of commits", "CPU per commit"), zip(*pairs, strict=True), strict=True):
         low, median, high = statistics.quantiles(ratios, n=4)
         print(f"the source's {what} with a mirror, over none: median {median:.2f}, quartiles {low:.2f} and {high:.2f}")
 
@@ -220,7 +220,10 @@ def copy(args):
     print(f"about {args.copy_mb} MB; their backup takes {backup:.1f} s")
     show_all("seconds of a restore", restores, 1)
     show_all("seconds of the first copy", copies, 1)
-    show_all("speed of the copy, over that of the restore", (restore / ours for restore, ours in zip(restores, copies)))
+    show_all(
+        "speed of the copy, over that of the restore",
+        (restore / ours for restore, ours in zip(restores, copies, strict=True)),
+    )
 
 
 def memory(args):

@@ -54,7 +54,7 @@ def compare(name, without, with_it, rounds):
             costs = {side: side.ycsb("run", workload, operations) for side in order}
             pairs.append((costs[without], costs[with_it]))
         ratios = sorted(second / first for first, second in pairs)
-        first, second = (statistics.median(costs) for costs in zip(*pairs))
+        first, second = (statistics.median(costs) for costs in zip(*pairs, strict=True))
         print(
             f"{name}, {workload.upper()}: {first:.1f} and {second:.1f} µs;"
             f" ratio {statistics.median(ratios):.3f} ({ratios[0]:.2f} to {ratios[-1]:.2f})",

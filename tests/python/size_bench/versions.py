@@ -31,7 +31,7 @@ def cpu_us(bed: Testbed, work: Callable[[], None], times: int) -> float:
 def compare(bed: Testbed, cases: dict[str, Callable[[], None]], rounds: int, times: int) -> None:
     """Runs the cases in turn, and prints their medians. The first round warms the caches and does not count."""
     turns = [[cpu_us(bed, work, times) for work in cases.values()] for _ in range(rounds + 1)][1:]
-    for name, costs in zip(cases, zip(*turns)):
+    for name, costs in zip(cases, zip(*turns, strict=True), strict=True):
         print(f"{name}: {statistics.median(costs):.0f} µs ({min(costs):.0f} to {max(costs):.0f})")
 
 

@@ -1,7 +1,5 @@
 """Runs TiDB, br, TiCDC and the commands of Basalt with their roles, and fails if any of their calls is refused."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

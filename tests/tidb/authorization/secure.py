@@ -1,7 +1,5 @@
 """A cluster with mutual TLS and authorization, in which each program has a certificate of its own."""
 
-from __future__ import annotations
-
 import json
 import ssl
 import subprocess
@@ -39,7 +37,7 @@ class SecureCluster(Cluster):
         return self.certificates / "ca.pem", self.certificates / f"{user}.pem", self.certificates / f"{user}-key.pem"
 
     def flags(self, user: str, ca_flag: str = "--cacert") -> list[object]:
-        return [word for pair in zip((ca_flag, "--cert", "--key"), self.files(user)) for word in pair]
+        return [word for pair in zip((ca_flag, "--cert", "--key"), self.files(user), strict=True) for word in pair]
 
     def _pd(self, index: int) -> Process:
         name = f"pd-{index}"

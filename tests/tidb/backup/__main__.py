@@ -1,7 +1,5 @@
 """Backs clusters up and restores them into others, with br and with Basalt's commands, in directories and buckets."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from dataclasses import replace

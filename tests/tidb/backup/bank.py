@@ -1,7 +1,5 @@
 """Accounts, and a ledger of the transfers between them. Only a snapshot of one moment has books that balance."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

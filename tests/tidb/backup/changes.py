@@ -1,7 +1,5 @@
 """Log backups and TiCDC."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Backups and restores that fail midway. Each gives a clear error, and completes when it runs again."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -49,7 +47,7 @@ def _log_lengths(cluster: Cluster) -> list[int]:
 
 def _expect_logged(cluster: Cluster, since: list[int], tool: Process, text: str) -> None:
     """The cause is in the output of the tool, or in the log of a node."""
-    logs = [tool.output(), *(node.output()[length:] for node, length in zip(cluster.nodes, since))]
+    logs = [tool.output(), *(node.output()[length:] for node, length in zip(cluster.nodes, since, strict=True))]
     if not any(text in log.lower() for log in logs):
         raise Failure(f"neither {tool.name} nor a node has reported `{text}`")
 

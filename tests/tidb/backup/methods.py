@@ -1,11 +1,8 @@
 """The two ways to copy the bank: br copies its database, and Basalt's commands copy all transactional keys."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Union
 
 from harness.cluster import Cluster
 from harness.process import Process
@@ -87,7 +84,7 @@ class Commands:
             site.bank.check_copy(cluster, backup.snapshot)
 
 
-Method = Union[Br, Commands]
+type Method = Br | Commands
 
 
 def _key_flags(backup: Backup) -> list[str]:

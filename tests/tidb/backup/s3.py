@@ -1,7 +1,5 @@
 """SeaweedFS on loopback, as an S3 server with one bucket."""
 
-from __future__ import annotations
-
 import json
 import urllib.parse
 import urllib.request

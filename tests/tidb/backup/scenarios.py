@@ -1,7 +1,5 @@
 """Backups that succeed, some of them under load and faults."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from harness.cluster import Cluster

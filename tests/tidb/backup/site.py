@@ -1,7 +1,5 @@
 """The clusters and the storage that the scenarios share. Each starts at its first use."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil
@@ -11,7 +9,6 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import Union
 
 from client.emulators import Azurite, Emulator, FakeGcs
 from harness.cluster import Cluster, Layout, running
@@ -20,7 +17,7 @@ from workloads.oltp import LOAD_SECONDS, go_tpc
 from .bank import Bank
 from .s3 import S3Server
 
-Service = Union[S3Server, Emulator]
+type Service = S3Server | Emulator
 
 
 class Skipped(Exception):

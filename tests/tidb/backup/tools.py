@@ -1,7 +1,5 @@
 """Runs br and Basalt's commands."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -61,7 +59,7 @@ def wait_until_midway(cluster: Cluster, backup: Process, throttled_before: list[
 
     def find_busy() -> list[Process]:
         throttled, ranges = throttled_writes(cluster), _node_metrics(cluster, "basalt_backup_running_ranges")
-        nodes = zip(cluster.nodes, throttled_before, throttled, ranges)
+        nodes = zip(cluster.nodes, throttled_before, throttled, ranges, strict=True)
         busy.extend(node for node, before, now, running in nodes if now > before and running)
         return busy
 

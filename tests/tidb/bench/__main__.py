@@ -1,7 +1,5 @@
 """Times a count and the shapes of TPC-H Q6 and Q1 on Basalt and on unistore in turn, and point reads during ANALYZE."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from contextlib import ExitStack
@@ -52,10 +50,10 @@ def compare(subjects: list[Subject], query: Query, rows: int, rounds: int) -> No
     answers = [subject.run(sql, Timing()) for subject in subjects]
     timings = [Timing() for _ in subjects]
     for _ in range(rounds):
-        answers += [subject.run(sql, timing) for subject, timing in zip(subjects, timings)]
+        answers += [subject.run(sql, timing) for subject, timing in zip(subjects, timings, strict=True)]
     if different := [answer for answer in answers if answer != answers[0]]:
         raise Failure(f"{query.name} returned both {answers[0]} and {different[0]}")
-    for subject, timing in zip(subjects, timings):
+    for subject, timing in zip(subjects, timings, strict=True):
         is_compared = timing is not timings[-1]
         speed = f"{timings[-1].median() / timing.median():.2f} x (target {query.target})" if is_compared else ""
         print(

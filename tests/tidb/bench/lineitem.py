@@ -1,7 +1,5 @@
 """A table like TPC-H's lineitem, and the queries over it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from harness.sql import Session

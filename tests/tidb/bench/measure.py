@@ -1,13 +1,11 @@
 """Times queries on one cluster."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Callable
 
 from harness.cluster import Cluster
 from harness.sql import Row

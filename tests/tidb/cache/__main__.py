@@ -1,7 +1,5 @@
 """Halves the block cache with SET CONFIG under sysbench's point selects, and prints how soon the memory returns."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import time

@@ -1,7 +1,5 @@
 """Compares pushed expressions and executors with TiDB's own evaluation: values, error codes and warning codes."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

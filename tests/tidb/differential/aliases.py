@@ -1,7 +1,5 @@
 """Calls the functions that only later versions of TiDB push down by the names that aliases.go gives them."""
 
-from __future__ import annotations
-
 import re
 
 from harness.sql import Session

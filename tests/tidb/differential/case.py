@@ -1,7 +1,5 @@
 """An expression to test, and the ways to generate many."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -31,7 +29,9 @@ class Case:
         return [(slot, operand) for slot, operand in enumerate(self.operands) if operand in TYPES]
 
     def sql(self) -> str:
-        names = {slot: f"{slot}_{name}" if name in TYPES else name for slot, name in zip(SLOTS, self.operands)}
+        names = {
+            slot: f"{slot}_{name}" if name in TYPES else name for slot, name in zip(SLOTS, self.operands, strict=False)
+        }
         return self.template.format(**names)
 
 

@@ -1,7 +1,5 @@
 """The scalar signatures that TiDB pushes, and those that the stores have evaluated."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The families of date functions. Their reference is TiDB's default evaluator alone."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

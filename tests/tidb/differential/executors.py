@@ -1,7 +1,5 @@
 """Compares scans, selections, aggregates, TopN, limits and projections, in both response encodings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -162,8 +160,12 @@ def _compare(session: Session, report: Report, query: Query, stored: str, own: s
             position = first_difference(expected.rows, actual.rows, query.ulps)
             sides = [expected.rows[-1:], actual.rows[-1:]]
             if position is not None:
-                cells = [pair for pair in zip(expected.rows[position], actual.rows[position]) if pair[0] != pair[1]]
-                sides = [[side] for side in zip(*cells)]
+                cells = [
+                    pair
+                    for pair in zip(expected.rows[position], actual.rows[position], strict=True)
+                    if pair[0] != pair[1]
+                ]
+                sides = [[side] for side in zip(*cells, strict=True)]
             where = f"row {position}" if position is not None else f"{len(expected.rows)} and {len(actual.rows)} rows"
             what = f"{stored[:300]}{'' if is_chunked else ' [datum encoding]'}: {where}"
             report.mismatch(what, expected.describe(sides[0]), actual.describe(sides[1]))

@@ -5,8 +5,6 @@ a column that is different in every row. A store is right if it agrees with eith
 unless the case names one.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import zlib
@@ -237,7 +235,7 @@ class Checker:
     def _report_row(self, case: Case, row: int, expected: Outcome, actual: Outcome) -> None:
         operands = [
             f"{SLOTS[slot]}_{name} {TYPES[name].sql} = {value}"
-            for (slot, name), value in zip(case.columns(), _operands(case, row))
+            for (slot, name), value in zip(case.columns(), _operands(case, row), strict=True)
         ]
         expected_text, actual_text = (side.describe([row[1:] for row in side.rows]) for side in (expected, actual))
         self._report.mismatch(f"{self._title(case)} where {'; '.join(operands)}", expected_text, actual_text)

@@ -1,7 +1,5 @@
 """The expressions to test, by family."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What a statement returned, and when two outcomes agree."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass, field
@@ -77,8 +75,8 @@ def observe(session: Session, sql: str) -> Outcome:
 
 def first_difference(left: list[Row], right: list[Row], ulps: int) -> int | None:
     """The position of the first unequal pair of rows."""
-    for position, (one, other) in enumerate(zip(left, right)):
-        if one != other and not (ulps and all(_is_close(*cells, ulps) for cells in zip(one, other))):
+    for position, (one, other) in enumerate(zip(left, right, strict=False)):
+        if one != other and not (ulps and all(_is_close(*cells, ulps) for cells in zip(one, other, strict=True))):
             return position
     return None
 

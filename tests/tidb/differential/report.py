@@ -1,7 +1,5 @@
 """Counts what was compared, and prints mismatches."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

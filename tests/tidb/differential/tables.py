@@ -4,8 +4,6 @@ Each stored table has a temporary twin with the same rows. TiDB keeps that in it
 over it itself, so no result of the twin depends on a store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 

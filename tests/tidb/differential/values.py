@@ -3,8 +3,6 @@
 Operands are combined exhaustively over the first `CROSSED` values, so the most telling ones come first.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 CROSSED = 13

@@ -20,7 +20,7 @@ def main() -> None:
         print(f"data and logs     {cluster.directory}")
         if cluster.pds:
             print(f"placement driver  {cluster.pd_addresses}")
-        for node, port in zip(cluster.nodes, cluster.status_ports):
+        for node, port in zip(cluster.nodes, cluster.status_ports, strict=True):
             print(f"{node.name:<18}status page http://{HOST}:{port}")
         print(f"connect with      mysql --host {HOST} --port {cluster.port} --user root test")
         with suppress(KeyboardInterrupt):

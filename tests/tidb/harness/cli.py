@@ -1,13 +1,11 @@
 """The options and the exit behaviour that all runners share."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import Callable
 
 from .cluster import Layout
 from .process import Failure

@@ -1,18 +1,16 @@
 """PD members, nodes and a TiDB server, as processes on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil
 import tempfile
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Callable
+from typing import Any
 
 from .process import HOST, Failure, Process, free_port, is_listening, wait_until
 from .sql import Session
@@ -135,7 +133,7 @@ class Cluster:
         counts = [server.output().count(READY_LINE) for server in servers]
         for server in servers:
             server.start()
-        for server, count in zip(servers, counts):
+        for server, count in zip(servers, counts, strict=True):
             server.wait_until("to be ready", partial(_has_more_ready_lines, server, count))
 
     def _wait_for_replicas(self) -> None:
@@ -171,7 +169,7 @@ class Cluster:
 
     def pd(self, path: str, body: object = None) -> Any:
         """Calls PD's HTTP API at a running member."""
-        port = next(port for port, member in zip(self.pd_ports, self.pds) if member.is_running())
+        port = next(port for port, member in zip(self.pd_ports, self.pds, strict=True) if member.is_running())
         return json.loads(http(port, f"/pd/api/v1/{path}", body))
 
     def metrics(self) -> str:

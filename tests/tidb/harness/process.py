@@ -1,7 +1,5 @@
 """Child processes with a log file each, and free loopback ports for them."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil
@@ -10,9 +8,8 @@ import socket
 import subprocess
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Callable
 
 HOST = "127.0.0.1"
 # Below the ephemeral range, so that no outgoing connection takes a port while its server restarts.

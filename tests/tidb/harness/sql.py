@@ -1,16 +1,13 @@
 """A MySQL connection that returns the server's bytes unconverted."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
-from typing import Optional
 
 import pymysql
 from pymysql.constants import CLIENT
 
 from .process import HOST, Failure
 
-Row = tuple[Optional[bytes], ...]
+Row = tuple[bytes | None, ...]
 # MySQL reserves these codes for the client's own errors, such as a lost connection.
 CLIENT_ERRORS = range(2000, 3000)
 

@@ -1,7 +1,5 @@
 """The command line of sysbench."""
 
-from __future__ import annotations
-
 import shutil
 
 from .cluster import Cluster

@@ -1,7 +1,5 @@
 """Mirrors one cluster to another over a long link, and switches client-go and TiDB between them."""
 
-from __future__ import annotations
-
 import argparse
 import time
 

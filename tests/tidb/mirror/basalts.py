@@ -1,7 +1,5 @@
 """client-go's bank through five switches between two Basalt clusters, each with other processes killed."""
 
-from __future__ import annotations
-
 import random
 import time
 from argparse import Namespace

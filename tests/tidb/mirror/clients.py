@@ -1,7 +1,5 @@
 """Runs the actions of tests/interop/client-go/mirror, and reads their journals."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The kinds of clusters that a mirror joins, besides the plain one."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

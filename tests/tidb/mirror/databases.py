@@ -1,11 +1,8 @@
 """The SQL workloads. Each is loaded once, and then runs on whichever cluster has a TiDB."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Union
 
 from backup.bank import DATABASE, Bank
 from harness.cluster import Cluster
@@ -74,4 +71,4 @@ class SmallBank(Bank):
         self.check_copy(cluster, None)
 
 
-Database = Union[Tpcc, SmallBank]
+type Database = Tpcc | SmallBank

@@ -1,7 +1,5 @@
 """Two clusters, and the commands of `basalt mirror` on them."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import time

@@ -1,7 +1,5 @@
 """A database of TiDB through a trial, a switch and a switch back, with changes of its schema on each side."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import replace
 

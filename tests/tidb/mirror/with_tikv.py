@@ -1,7 +1,5 @@
 """client-go between a real TiKV and Basalt."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Runs TiDB's tests/realtikvtest, each test in its own process, in a network namespace that has only loopback."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs TiDB's tests/integrationtest, and compares each file's output with the recorded one."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """The tests in the TiDB module, and what is known about them."""
 
-from __future__ import annotations
-
 import os
 import re
 from dataclasses import dataclass

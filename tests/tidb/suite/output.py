@@ -1,7 +1,5 @@
 """Formats results as the `.result` files have them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 
@@ -24,7 +22,7 @@ class Format:
     def replace_columns(self, argument: str) -> None:
         """`argument` has pairs of a column number, from 1, and a text."""
         words = argument.split()
-        self.columns = {int(number) - 1: word.encode() for number, word in zip(words[::2], words[1::2])}
+        self.columns = {int(number) - 1: word.encode() for number, word in zip(words[::2], words[1::2], strict=False)}
 
     def replace_patterns(self, argument: str) -> None:
         """`argument` has one or more /pattern/replacement/, with `$name` for a group."""

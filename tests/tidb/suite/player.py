@@ -1,7 +1,5 @@
 """Plays one `.test` file on a server."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 
@@ -120,7 +118,7 @@ class Player:
 def transcript(entries: list[Entry], expected: str) -> str:
     """The file's output. A statement that was left out gets the text that follows it in `expected`."""
     parts, position = [], 0
-    for entry, following in zip(entries, [*entries[1:], None]):
+    for entry, following in zip(entries, [*entries[1:], None], strict=True):
         if (start := expected.find(entry.echo, position)) >= 0:
             position = start + len(entry.echo)
         output = entry.output

@@ -1,7 +1,5 @@
 """The outcome of each test, kept on disk so that a run can be resumed."""
 
-from __future__ import annotations
-
 import json
 import threading
 from dataclasses import asdict, dataclass

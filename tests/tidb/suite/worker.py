@@ -1,7 +1,5 @@
 """Runs tests from a shared queue, one at a time, on a cluster of its own."""
 
-from __future__ import annotations
-
 import difflib
 import shutil
 import threading

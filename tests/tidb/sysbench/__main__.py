@@ -1,7 +1,5 @@
 """Runs sysbench through TiDB, optionally in turn with another build, and prints the nodes' CPU time per transaction."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics
@@ -61,16 +59,16 @@ def compare(clusters: list[Cluster], options: argparse.Namespace, test: str) -> 
     builds: list[list[Round]] = [[] for _ in clusters]
     for number in range(options.rounds):
         # Odd rounds run in reverse order to cancel drift.
-        for cluster, rounds in list(zip(clusters, builds))[:: -1 if number % 2 else 1]:
+        for cluster, rounds in list(zip(clusters, builds, strict=True))[:: -1 if number % 2 else 1]:
             rounds.append(run_round(cluster, options, test))
-    for name, rounds in zip(("measured", "baseline"), builds):
+    for name, rounds in zip(("measured", "baseline"), builds, strict=False):
         print(
             f"{test:<20}{name:<10}{statistics.median(each.cpu_micros for each in rounds):>10.0f}"
             f"{statistics.median(each.per_second for each in rounds):>16.0f}"
             f"{statistics.median(each.p99_millis for each in rounds):>9.1f}"
         )
     if options.baseline:
-        gains = sorted(baseline.cpu_micros / measured.cpu_micros for measured, baseline in zip(*builds))
+        gains = sorted(baseline.cpu_micros / measured.cpu_micros for measured, baseline in zip(*builds, strict=True))
         print(f"{test:<20}baseline's CPU / ours: {statistics.median(gains):.2f} ({gains[0]:.2f} to {gains[-1]:.2f})")
 
 

@@ -1,7 +1,5 @@
 """Runs workloads through TiDB, one after another on one cluster, and checks the data after each."""
 
-from __future__ import annotations
-
 import argparse
 import time
 

@@ -1,7 +1,5 @@
 """Assertions about a database."""
 
-from __future__ import annotations
-
 from harness.process import Failure
 from harness.sql import Session, SqlError
 

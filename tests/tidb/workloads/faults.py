@@ -1,12 +1,11 @@
 """Splits regions, merges them, migrates them between cores, and kills servers while a load runs."""
 
-from __future__ import annotations
-
 import random
 import re
 import time
 import urllib.error
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any
 
 from harness.cluster import Cluster
@@ -74,7 +73,7 @@ class Faults:
     def _merge(self) -> None:
         regions = self._regions()
         if len(regions) > 1:
-            source, target = self._random.choice(list(zip(regions, regions[1:])))
+            source, target = self._random.choice(list(pairwise(regions)))
             operator = {"name": "merge-region", "source_region_id": source["id"], "target_region_id": target["id"]}
             self._cluster.pd("operators", operator)
 

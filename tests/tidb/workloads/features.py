@@ -1,7 +1,5 @@
 """Short checks of the SQL features that need something particular from PD or the stores."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 

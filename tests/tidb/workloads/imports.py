@@ -1,7 +1,5 @@
 """A CSV file, imported by IMPORT INTO and by Lightning's local backend. Both ingest SSTs and compare checksums."""
 
-from __future__ import annotations
-
 import zlib
 from argparse import Namespace
 from pathlib import Path

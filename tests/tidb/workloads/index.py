@@ -1,7 +1,5 @@
 """ADD UNIQUE INDEX while the table is written, and ADD INDEX while a node is down."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

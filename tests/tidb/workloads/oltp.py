@@ -1,7 +1,5 @@
 """sysbench and TPC-C under faults."""
 
-from __future__ import annotations
-
 import os
 import re
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """TiDB's tables of CPU profiles, each of which samples for 30 s."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from harness.cluster import Cluster
