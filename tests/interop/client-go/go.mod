@@ -1,3 +1,4 @@
+// client-go is a peer, in the version of TiDB 8.5. gRPC, etcd and the protocols have the versions that it uses.
 module basalt/tests/interop/client-go
 
 go 1.27

@@ -1,3 +1,4 @@
+// client-go is a peer, in a later version than in go.mod. gRPC, etcd and the protocols have the versions that it uses.
 module basalt/tests/interop/client-go
 
 go 1.27

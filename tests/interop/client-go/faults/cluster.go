@@ -107,7 +107,7 @@ func addresses(servers []*server) (list []string) {
 
 func (c *cluster) newServer(name string) (_ *server, err error) {
 	dir := filepath.Join(c.dir, name)
-	s := &server{name: name, Process: process.Process{Binary: c.binary, Dir: filepath.Join(dir, "data"), Log: dir + ".log"}}
+	s := &server{name: name, Binary: c.binary, Dir: filepath.Join(dir, "data"), Log: dir + ".log"}
 	if s.Address, err = process.FreeAddress(); err != nil {
 		return nil, err
 	}

@@ -80,11 +80,9 @@ func (h *harness) startLoad(ctx context.Context, probeFailures *journal) (stop f
 	ctx, cancel := context.WithCancel(ctx)
 	var group sync.WaitGroup
 	spawn := func(work func()) {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			work()
-		}()
+		})
 	}
 	for worker := range rawWorkers + bankWorkers {
 		c, random := []*clients{h.stock, h.tuned}[worker%2], rand.New(rand.NewPCG(*seed, uint64(worker+1)))

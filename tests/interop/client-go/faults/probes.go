@@ -76,9 +76,7 @@ func (p *probe) run(ctx context.Context, failures *journal) {
 	var writes sync.WaitGroup
 	defer writes.Wait()
 	for number := 0; sleep(ctx, probeInterval) == nil; number++ {
-		writes.Add(1)
-		go func() {
-			defer writes.Done()
+		writes.Go(func() {
 			limited, cancel := context.WithTimeout(ctx, p.deadline)
 			defer cancel()
 			began := elapsed()
@@ -89,7 +87,7 @@ func (p *probe) run(ctx context.Context, failures *journal) {
 			p.mutex.Lock()
 			defer p.mutex.Unlock()
 			p.successes = append(p.successes, elapsed())
-		}()
+		})
 	}
 }
 

@@ -89,11 +89,9 @@ func (r *registers) swapNewKeys(ctx context.Context, c *clients) (wait func()) {
 	var group sync.WaitGroup
 	for i, prefix := range rawPrefixes {
 		one := call{Worker: rawWorkers + i, Key: registerKey(prefix, r.generation) + "/once", Verb: swap, Value: "once"}
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			r.perform(ctx, c, one)
-		}()
+		})
 	}
 	return group.Wait
 }

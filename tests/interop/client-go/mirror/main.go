@@ -122,9 +122,7 @@ func repeat(count int, step func(ctx context.Context, worker int) error) {
 	defer stop()
 	var group sync.WaitGroup
 	for worker := range count {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			for running.Err() == nil {
 				// The context outlasts the step, or client-go would not release the locks of a failed transaction.
 				ctx, cancel := context.WithCancel(context.Background())
@@ -134,7 +132,7 @@ func repeat(count int, step func(ctx context.Context, worker int) error) {
 				}
 				time.Sleep(pause)
 			}
-		}()
+		})
 	}
 	group.Wait()
 }

@@ -24,7 +24,7 @@ type server struct {
 }
 
 func newServer(binary, dir string) (s *server, err error) {
-	s = &server{Process: process.Process{Binary: binary, Dir: dir, Log: dir + ".log"}}
+	s = &server{Binary: binary, Dir: dir, Log: dir + ".log"}
 	s.Address, err = process.FreeAddress()
 	return s, err
 }
@@ -46,7 +46,7 @@ func (p *server) files(suffix string) (paths []string, bytes float64) {
 func (p *server) metric(name string) float64 {
 	text, _ := pdapi.Fetch(http.MethodGet, "http://"+p.status+"/metrics", nil)
 	sum := -1.0
-	for _, line := range strings.Split(string(text), "\n") {
+	for line := range strings.SplitSeq(string(text), "\n") {
 		if strings.HasPrefix(line, name+"{") || strings.HasPrefix(line, name+" ") {
 			number, _ := strconv.ParseFloat(line[strings.LastIndexByte(line, ' ')+1:], 64)
 			sum = max(sum, 0) + number

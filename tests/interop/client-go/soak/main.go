@@ -142,11 +142,9 @@ func each(workers []*worker, work func(*worker) error) error {
 	var group sync.WaitGroup
 	errs := make([]error, len(workers))
 	for i, w := range workers {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			errs[i] = work(w)
-		}()
+		})
 	}
 	group.Wait()
 	return errors.Join(errs...)

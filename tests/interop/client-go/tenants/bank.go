@@ -89,15 +89,13 @@ func (t *tenant) bank() {
 	var group sync.WaitGroup
 	var committed atomic.Int32
 	for clerk := range clerks {
-		group.Add(1)
-		go func() {
-			defer group.Done()
+		group.Go(func() {
 			for range transfers {
 				if t.transfer(clerk) == nil {
 					committed.Add(1)
 				}
 			}
-		}()
+		})
 	}
 	group.Wait()
 	if committed.Load() < transfers {
