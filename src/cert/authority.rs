@@ -27,11 +27,16 @@ pub(super) struct Authority {
     not_after: u64,
 }
 
+/// Generates a P-256 key. rcgen's default is P-384, with which each handshake would hold a core longer.
+pub(super) fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
+}
+
 impl Authority {
     /// Creates a CA, and writes its files.
     pub(super) fn create(directory: &Directory, days: u16) -> Result<Authority> {
         let name = format!("{NAME_PREFIX}{}", hex::encode(&external_storage::random_iv()?[..4]));
-        let (key, not_after) = (KeyPair::generate()?, after(days));
+        let (key, not_after) = (new_key()?, after(days));
         let parameters = ca_parameters(&name, not_after)?;
         directory.write_key(CA, &key)?;
         directory.write_certificate(CA, &parameters.self_signed(&key)?.pem())?;

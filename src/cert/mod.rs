@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::value_parser;
 use net::CertificateInfo;
-use rcgen::KeyPair;
 
-use self::authority::{Authority, Subject};
+use self::authority::{Authority, Subject, new_key};
 pub use self::files::Directory;
 use crate::launch::print;
 
@@ -110,7 +109,7 @@ fn init(directory: &Directory, hosts: Vec<String>, ca_days: u16, days: u16) -> R
 }
 
 fn issue(directory: &Directory, authority: &Authority, file: &str, subject: &Subject, days: u16) -> Result<PathBuf> {
-    let key = KeyPair::generate()?;
+    let key = new_key()?;
     let certificate = authority.sign(subject, &key, days)?;
     directory.write_key(file, &key)?;
     directory.write_certificate(file, &certificate)
