@@ -167,6 +167,7 @@ def test_a_cluster_starts_with_new_certificates_and_takes_renewed_ones(certs, tm
         assert "world" in succeeds("ctl", "--pd", about["pd"], *flags(certs, "admin"), "get", "hello")
     names = [load(certs, name).subject.rfc4514_string() for name in ("node", "admin", "tenant")]
     assert names == ["CN=node", "CN=admin", "CN=Tenant Ä"]
+    assert {load(certs, name).public_key().curve.name for name in ("ca", "node", "tenant")} == {"secp256r1"}
     assert {path.stat().st_mode & 0o777 for path in certs.glob("*-key.pem")} == {0o600}
     assert re.search(r"node\.pem +node +20\S+Z +localhost,127.0.0.1,::1", succeeds("cert", "list", "--dir", certs))
 
@@ -371,6 +372,17 @@ def test_p521_sha512_and_a_key_without_its_public_part_work(certs, pd):
     bare = ssl.DER_cert_to_PEM_cert(bare + key.private_numbers().private_value.to_bytes(32))
     (certs / "node-key.pem").write_text(bare.replace("CERTIFICATE", "PRIVATE KEY"))
     succeeds("ctl", "--pd", pd, *flags(certs, "node"), "member")
+
+
+@pytest.mark.parametrize("form", ["-conv_form compressed", "-param_enc explicit"])
+def test_an_unusual_form_of_a_good_key_is_named(certs, form):
+    for command in [
+        f"ec -in node-key.pem {form} -out odd-key.pem",
+        "req -x509 -key odd-key.pem -CA ca.pem -CAkey ca-key.pem -subj /CN=odd -addext basicConstraints=CA:FALSE"
+        " -out odd.pem",
+    ]:
+        subprocess.run(["openssl", *command.split()], cwd=certs, check=True, capture_output=True)
+    assert "-conv_form uncompressed -param_enc named_curve" in fails("pd", "--config-check", *flags(certs, "odd"))
 
 
 def test_a_renewal_follows_a_symbolic_link(certs, tmp_path):

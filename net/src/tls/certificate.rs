@@ -14,7 +14,7 @@ use x509_cert::der::oid::db::rfc5912::{ID_EC_PUBLIC_KEY, SECP_256_R_1, SECP_384_
 use x509_cert::der::{DateTime, Decode};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
-use x509_cert::spki::ObjectIdentifier;
+use x509_cert::spki::{ObjectIdentifier, SubjectPublicKeyInfoOwned};
 use x509_cert::{Certificate, Version};
 
 /// The contents of a certificate. Times are in seconds since the Unix epoch.
@@ -37,7 +37,8 @@ pub struct CertificateInfo {
     /// The public key, without its algorithm.
     pub public_key: Vec<u8>,
     is_version_3: bool,
-    has_unsupported_curve: bool,
+    /// Why rustls cannot use the public key.
+    key_defect: Option<&'static str>,
 }
 
 /// When the certificates in use expire, in seconds since the Unix epoch. `None` if they cannot be parsed.
@@ -66,7 +67,6 @@ impl CertificateInfo {
         let common_name = subject.find(|attribute| attribute.oid == COMMON_NAME).map(|name| name.value.value());
         let names = certificate.get_extension::<SubjectAltName>().ok()?.into_iter().flat_map(|(_, names)| names.0);
         let key = certificate.subject_public_key_info();
-        let curve = key.algorithm.parameters.as_ref().and_then(|curve| curve.decode_as::<ObjectIdentifier>().ok());
         Some(CertificateInfo {
             subject: certificate.subject().to_string(),
             issuer: certificate.issuer().to_string(),
@@ -77,14 +77,13 @@ impl CertificateInfo {
             is_ca: certificate.get_extension::<BasicConstraints>().ok()?.is_some_and(|(_, constraints)| constraints.ca),
             public_key: key.subject_public_key.raw_bytes().to_vec(),
             is_version_3: certificate.version() == Version::V3,
-            has_unsupported_curve: key.algorithm.oid == ID_EC_PUBLIC_KEY
-                && !curve.is_some_and(|curve| [SECP_256_R_1, SECP_384_R_1, SECP_521_R_1].contains(&curve)),
+            key_defect: key_defect(key),
         })
     }
 
     fn check(&self, path: &Path, now: u64) -> Result<(), TlsError> {
-        if self.has_unsupported_curve {
-            Err(self.defect(path, explain::CURVE))
+        if let Some(what) = self.key_defect {
+            Err(self.defect(path, what))
         } else if now > self.not_after {
             Err(self.defect(path, &explain::expired(self.not_after)))
         } else if now < self.not_before {
@@ -97,6 +96,18 @@ impl CertificateInfo {
 
     fn defect(&self, path: &Path, what: &str) -> TlsError {
         TlsError::invalid(path, format!("the certificate {} {what}", self.subject))
+    }
+}
+
+fn key_defect(key: &SubjectPublicKeyInfoOwned) -> Option<&'static str> {
+    const UNCOMPRESSED: u8 = 4;
+    if key.algorithm.oid != ID_EC_PUBLIC_KEY {
+        return None;
+    }
+    match key.algorithm.parameters.as_ref().and_then(|curve| curve.decode_as::<ObjectIdentifier>().ok()) {
+        Some(curve) if ![SECP_256_R_1, SECP_384_R_1, SECP_521_R_1].contains(&curve) => Some(explain::CURVE),
+        Some(_) if key.subject_public_key.raw_bytes().first() == Some(&UNCOMPRESSED) => None,
+        _ => Some(explain::KEY_FORM),
     }
 }
 

@@ -15,6 +15,8 @@ pub(super) const CA_AS_LEAF: &str =
     "has CA:TRUE, which only a CA may have; issue it again with basicConstraints=CA:FALSE";
 pub(super) const CURVE: &str =
     "uses an unsupported elliptic curve, such as secp256k1; use P-256, P-384, P-521, Ed25519 or RSA";
+pub(super) const KEY_FORM: &str = "has a compressed public key, or explicit curve parameters; convert the key with \
+     `openssl ec -conv_form uncompressed -param_enc named_curve`, and issue it again";
 pub(super) const KEY_TYPES: &str = "use P-256, P-384, P-521, Ed25519, or RSA with 2048 to 8192 bits";
 
 pub(super) fn expired(not_after: u64) -> String {
