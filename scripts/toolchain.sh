@@ -19,13 +19,15 @@ require_version() {
 require_build_tools() {
   local rust compiler words status=0
   rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' "$toolchain_root/Cargo.toml")
-  require_version Rust "$rust" "Install it from https://rustup.rs, or run \`rustup update\`." rustc --version || status=1
+  require_version Rust "$rust" "Install it with rustup (https://rustup.rs). \`rustup show\` says what selects a toolchain." \
+    rustc --version || status=1
   require_version Python "$(<"$toolchain_root/.python-version")" "Put its python3 first on the path." python3 --version ||
     status=1
   # rustc links with cc, whatever CC is.
   for compiler in cc ${CC:+"$CC"} "${CXX:-c++}"; do
     read -ra words <<<"$compiler"
-    require_version GCC "$gcc_version" "Put its cc and c++ first on the path." "${words[@]}" -dumpfullversion || status=1
+    require_version GCC "$gcc_version" "Put its cc and c++ first on the path, and unset CC and CXX if they name others." \
+      "${words[@]}" -dumpfullversion || status=1
   done
   return "$status"
 }
