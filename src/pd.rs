@@ -48,6 +48,8 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
         if let Some(data_dir) = marked_dir {
             executor::spawn_local(Class::Background, mark_as_member(data_dir));
         }
+        // From the ready line on, a signal must stop the member in order.
+        let shutdown = executor::shutdown_signal();
         basalt::launch::print_ready(&serde_json::json!({
             "name": name,
             "address": server.addr().to_string(),
@@ -56,7 +58,7 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
             "io": executor::describe_io(),
         }));
         let failure = futures_util::select_biased! {
-            () = executor::shutdown_signal().fuse() => None,
+            () = shutdown.fuse() => None,
             error = server.failed().fuse() => Some(error),
         };
         match failure {

@@ -11,7 +11,7 @@ import pytest
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.process import binary, stopped
-from client.servers import Server, start_node
+from client.servers import Server, start_node, start_pd
 
 
 class Site:
@@ -87,3 +87,12 @@ def test_health_guides_through_a_rebuild(site):
     site.ctl(*recover, "--restore-keyspace", "shop=1")
     site.http("DELETE", "/pd/api/v1/gc/safepoint/pd_recovery")
     assert "GC" not in site.ctl.run("health").stdout
+
+
+def test_a_member_stops_in_order_from_its_ready_line_on(tmp_path):
+    for _ in range(20):
+        with ExitStack() as stack:
+            member = start_pd(stack, tmp_path)
+            member.process.stdout.readline()
+            member.process.terminate()
+            assert member.process.wait(60) == 0
