@@ -3,15 +3,18 @@
 //! `\xNN` is the only escape in a key. Any other backslash in an argument stands for itself, so `C:\temp` needs no
 //! care. A printed key is ordinary text where possible, and parses back to the same bytes.
 
+use std::sync::LazyLock;
+
 use anyhow::{Context as _, Result};
+use regex::Regex;
 
 /// Returns whether a character is visible: not a control or format character, nor a space other than ASCII's.
 fn is_visible(character: char) -> bool {
+    static INVISIBLE: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"[\p{Other}\p{Separator}]").expect("a pattern"));
     if character.is_ascii() {
         return !character.is_ascii_control();
     }
-    // The standard library exposes its Unicode table only this way. It accepts a combining mark after a letter.
-    String::from_iter(['a', character]).escape_debug().count() == 2
+    !INVISIBLE.is_match(character.encode_utf8(&mut [0; 4]))
 }
 
 fn push_escaped(out: &mut String, bytes: &[u8]) {
