@@ -15,9 +15,19 @@ READY_SECONDS = 120
 # Prints its port, and serves until its standard input closes. Unlike moto's dispatcher, it offers no other service.
 SERVER = """
 import logging, sys, threading
+from moto.core.exceptions import JsonRESTError
+from moto.kms.models import KmsBackend
 from moto.server import create_backend_app
 from werkzeug.serving import make_server
 
+# For a ciphertext of another key, AWS documents IncorrectKeyException. moto would deny access.
+def decrypt(self, ciphertext_blob, encryption_context, key_id=None, with_any_key=KmsBackend.decrypt):
+    plaintext, arn = with_any_key(self, ciphertext_blob, encryption_context)
+    if key_id and not arn.endswith(self.any_id_to_key_id(key_id)):
+        raise JsonRESTError("IncorrectKeyException", "another key has encrypted the ciphertext")
+    return plaintext, arn
+
+KmsBackend.decrypt = decrypt
 logging.getLogger("werkzeug").setLevel(logging.ERROR)
 server = make_server("127.0.0.1", 0, create_backend_app("kms"), threaded=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -28,7 +38,7 @@ sys.stdin.read()
 
 @dataclass(frozen=True)
 class Kms:
-    """A running mock. It checks no signature. A wrong key shows only if it is named by ID or ARN, not by alias."""
+    """A running mock. It checks no signature."""
 
     endpoint: str
     region: str = "eu-west-1"
