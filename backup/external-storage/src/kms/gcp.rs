@@ -26,8 +26,8 @@ impl Gcp {
         let key_id = config.key_id.trim_end_matches('/');
         // The ID of a project may start with a domain and a colon.
         let is_valid = match key_id.split('/').collect::<Vec<_>>()[..] {
-            ["projects", project, "locations", location, "keyRings", aws_lc_rs, "cryptoKeys", key] => {
-                project.split(':').chain([location, aws_lc_rs, key]).all(is_name)
+            ["projects", project, "locations", location, "keyRings", ring, "cryptoKeys", key] => {
+                project.split(':').chain([location, ring, key]).all(is_name)
             }
             _ => false,
         };
