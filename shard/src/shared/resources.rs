@@ -182,6 +182,7 @@ impl StorageGauge {
     /// Acquires a permit. Manual compactions are limited because they occupy blocking-pool threads that flushes need.
     pub(crate) fn try_start_compaction(&self) -> Option<CompactionPermit<'_>> {
         let running = self.compactions.fetch_add(1, Ordering::Relaxed);
+        // A refused permit is also built, because dropping it takes the count back.
         (running < (executor::cores() / 4).max(1)).then_some(CompactionPermit(&self.compactions))
     }
 
