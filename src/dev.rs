@@ -128,7 +128,12 @@ async fn start(args: &DevArgs, size: &Size, config: &Config, children: &mut Vec<
         }
         if !config.raft_log_dir.as_os_str().is_empty() {
             // Two nodes cannot share a log directory.
-            command.env("BASALT_RAFT_ENGINE__DIR", config.raft_log_dir.join(node_name(number)));
+            let dir = config.raft_log_dir.join(node_name(number));
+            // A node would take an empty parent for a mount point without its disk.
+            executor::mounts::refuse_unmounted(&dir)?;
+            executor::mounts::refuse_empty_parent(&config.raft_log_dir)?;
+            std::fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
+            command.env("BASALT_RAFT_ENGINE__DIR", dir);
         }
         if count > 1 && config.memory_limit.is_none() {
             // The nodes share one machine's memory.

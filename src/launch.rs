@@ -39,6 +39,7 @@ impl Launch<'_> {
     pub fn run(&self, data_dir: &Path, server: impl FnOnce(LogFilter) -> Result<()>) -> Result<()> {
         if !self.role.has_data_in(data_dir) {
             refuse_foreign_data(data_dir)?;
+            executor::mounts::refuse_unmounted(data_dir)?;
             self.notes.refuse_mistakes()?;
         }
         let settings = LogSettings {

@@ -48,6 +48,7 @@ pub use system::affinity::{sleep_thread, thread_name, with_low_priority, yield_c
 pub use system::allocations::{CountingAllocator, allocations};
 pub use system::buffered_file::{BufferedFile, CachedRead};
 pub use system::cpu_share::{share_cpu, share_cpu_in_background};
+pub use system::mounts;
 pub use system::probe::{PreflightError, preflight};
 pub use system::process::{
     allowed_cpus, die_with_parent, disable_core_dumps, memory_bytes, raise_open_files_limit, terminate, usable_cpus,

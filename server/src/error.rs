@@ -126,6 +126,8 @@ pub enum LogDirError {
     Taken { dir: PathBuf, store: u64, cluster: u64 },
     #[error("{} is not empty (it has {name}); choose an empty directory for the Raft logs", dir.display())]
     NotEmpty { dir: PathBuf, name: String },
+    #[error("the Raft logs have no safe place: {0}")]
+    Unfit(executor::mounts::UnfitPlace),
     #[error("{} is inside a directory that the node manages; choose another for the Raft logs", dir.display())]
     Reserved { dir: PathBuf },
     #[error(

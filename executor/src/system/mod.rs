@@ -8,6 +8,7 @@ pub(crate) mod clock;
 pub(crate) mod cpu_share;
 pub(crate) mod direct_file;
 pub(crate) mod filesystem;
+pub mod mounts;
 pub(crate) mod panic;
 pub(crate) mod preallocate;
 pub(crate) mod probe;

@@ -8,6 +8,7 @@ use io_uring::{IoUring, opcode};
 
 use super::direct_file::BUFFERED_ALLOWED;
 use super::filesystem::{self, NoDirectIo};
+use super::mounts::{self, UnfitPlace};
 use super::ring_setup::{self, RingMode};
 use crate::types::{Io, IoChoice, IoKind};
 
@@ -45,6 +46,9 @@ pub enum PreflightError {
     /// The data directory's filesystem does not support `O_DIRECT`.
     #[error(transparent)]
     NoDirectIo(NoDirectIo),
+    /// The data directory is in memory.
+    #[error(transparent)]
+    Unfit(#[from] UnfitPlace),
     /// The data directory is not writable.
     #[error("cannot create files in {}", dir.display())]
     DataDir { dir: PathBuf, source: io::Error },
@@ -113,6 +117,7 @@ pub(crate) fn fall_back(choice: IoChoice, failed: &Selected, error: &io::Error) 
 }
 
 fn check_data_dir(dir: &Path) -> Result<bool, PreflightError> {
+    mounts::refuse_memory(dir)?;
     match filesystem::has_direct_io(dir) {
         Ok(false) if !BUFFERED_ALLOWED.load(Ordering::Relaxed) => Err(PreflightError::NoDirectIo(NoDirectIo::new(dir))),
         Ok(direct) => Ok(direct),

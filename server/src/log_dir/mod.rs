@@ -94,14 +94,18 @@ impl Logs {
     }
 }
 
-/// Refuses a start whose move would fail at its destination, before the start changes any file.
+/// Refuses a start whose logs would stay in memory, or whose move would fail, before the start changes any file.
 pub(crate) async fn check_destination(config: &NodeConfig) -> Result<(), NodeError> {
     let ident = NodeIdent::load(&config.data_dir).await?;
     match config.log_dir.wanted(&config.data_dir) {
         Some(dir) if is_move_due(config, ident.as_ref()).await? => {
             owner::check_free(&config.data_dir, ident.as_ref(), dir).await
         }
-        _ => Ok(()),
+        None if config.log_dir.may_move => Ok(()),
+        _ => match ident.as_ref().and_then(NodeIdent::log_dir) {
+            Some(dir) => owner::check_mount(dir, executor::mounts::refuse_memory).await,
+            None => Ok(()),
+        },
     }
 }
 

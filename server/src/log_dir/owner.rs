@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
 use executor::fs::DirLock;
+use executor::mounts::{self, UnfitPlace};
 
 use crate::error::{LogDirError, io_error};
 use crate::log_place::{OWNER_FILE, Owner};
@@ -82,13 +83,28 @@ async fn resolve(path: &Path) -> PathBuf {
     executor::blocking(executor::Class::Background, move || path.components().fold(PathBuf::new(), step)).await
 }
 
-/// Checks that `dir` is absent or empty, or has only the copy that the node's last move has left.
+/// Runs a check of [`mounts`] on `dir`. The simulator's disks are always mounted.
+pub(super) async fn check_mount(dir: &Path, check: fn(&Path) -> Result<(), UnfitPlace>) -> Result<(), NodeError> {
+    if executor::io_kind() == executor::IoKind::Sim {
+        return Ok(());
+    }
+    let dir = dir.to_owned();
+    let checked = executor::blocking(executor::Class::Background, move || check(&dir)).await;
+    checked.map_err(|place| LogDirError::Unfit(place).into())
+}
+
+/// Checks that `dir` is on a mounted disk, and is absent or empty, or has only the copy that the last move has left.
 pub(super) async fn check_free(data_dir: &Path, ident: Option<&NodeIdent>, dir: &Path) -> Result<(), NodeError> {
     let data_dir = std::path::absolute(data_dir).unwrap_or_default();
     for root in ident.and_then(NodeIdent::log_dir).into_iter().chain([data_dir.as_path()]) {
         if is_managed(root, dir) || is_managed(&resolve(root).await, &resolve(dir).await) {
             return Err(LogDirError::Reserved { dir: dir.to_owned() }.into());
         }
+    }
+    check_mount(dir, mounts::refuse_unmounted).await?;
+    check_mount(dir, mounts::refuse_memory).await?;
+    if !dir.starts_with(&data_dir) {
+        check_mount(dir, mounts::refuse_empty_parent).await?;
     }
     if let Some(owner) = Owner::load(dir).await? {
         let unused = ident.and_then(|ident| ident.unused_logs.as_ref());
