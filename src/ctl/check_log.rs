@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use proto::metapb;
 use serde_json::json;
 use server::NodeIdent;
@@ -33,7 +33,7 @@ pub(super) struct CheckLogArgs {
 /// other replicas, because the lost entries may include conf changes.
 ///
 /// # Errors
-/// The data directory cannot be read, or PD is needed and unreachable.
+/// A log is damaged and its loss was not accepted, the data directory cannot be read, or PD is needed and unreachable.
 pub(super) async fn run(
     args: CheckLogArgs,
     connect: impl AsyncFnOnce() -> Result<Cluster>,
@@ -55,6 +55,7 @@ pub(super) async fn run(
         }
     };
     let reports = server::check_node_logs(&args.data_dir, source, &sizing.log, regions.as_deref()).await?;
+    let is_settled = args.accept_data_loss || reports.iter().all(|(_, report)| report.is_intact());
     let (mut shards, mut text) = (Vec::new(), String::new());
     for (shard, report) in reports {
         let state = if report.is_intact() { "whole" } else { "damaged" };
@@ -78,7 +79,9 @@ pub(super) async fn run(
         }
         shards.push(json!({ "shard": shard.0, "state": state, "evidence": evidence, "regions": regions }));
     }
-    console.result(&shards.into(), &text)
+    console.result(&shards.into(), &text)?;
+    ensure!(is_settled, "a Raft log is damaged; see \"Corrupt Raft log\" in docs/troubleshooting.md");
+    Ok(())
 }
 
 async fn regions_from_pd(

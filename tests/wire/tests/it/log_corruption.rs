@@ -70,7 +70,7 @@ fn corrupt_region_is_unavailable_until_data_loss_is_accepted() {
     let (path, at) = &all[all.len() - 20];
     corrupt(path, *at);
     let (succeeded, output) = ctl(&["check-log", "--data-dir"], &[&node]);
-    assert!(succeeded && output.starts_with("shard 0: damaged") && output.contains("closed"), "{output}");
+    assert!(!succeeded && output.starts_with("shard 0: damaged") && output.contains("closed"), "{output}");
 
     let cluster = DevCluster::start(&start);
     let (succeeded, output) = ctl(&["--pd", &cluster.pd, "get", "k000"], &[]);
