@@ -7,6 +7,7 @@
 //! ```
 
 mod advancer;
+mod audit;
 mod coverage;
 mod flush;
 pub(crate) mod gaps;

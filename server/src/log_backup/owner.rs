@@ -1,10 +1,10 @@
 //! The duties of the node that leads the first region. Two nodes that both believe so only duplicate the work.
 
 use bytes::Bytes;
-use futures_util::future::{join, select};
+use futures_util::future::{join, join3, select};
 
 use super::run::{Activity, Run, TICK};
-use super::{advancer, coverage};
+use super::{advancer, audit, coverage};
 use crate::coordinator::deadlock::leads_first_region;
 
 pub(super) async fn run(run: &Run<'_>) {
@@ -17,7 +17,7 @@ pub(super) async fn run(run: &Run<'_>) {
         wait_until(true).await;
         let checkpoints = async {
             if run.task.is_native() {
-                join(Box::pin(advancer::run(run)), Box::pin(coverage::run(run))).await;
+                join3(Box::pin(advancer::run(run)), Box::pin(coverage::run(run)), Box::pin(audit::run(run))).await;
             } else {
                 copy_checkpoints(run).await;
             }

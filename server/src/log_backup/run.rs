@@ -35,6 +35,7 @@ pub(super) enum Activity {
     Hold,
     Archive,
     Coverage,
+    Audit,
 }
 
 /// A task from its start or resumption on this node.
@@ -131,7 +132,7 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn set_failure(&self, activity: Activity, cause: Option<String>) {
-        if cause.is_some() && activity != Activity::Scan {
+        if cause.is_some() && !matches!(activity, Activity::Scan | Activity::Audit) {
             self.storage.take();
         }
         self.set_trouble((LogReport::Error, activity), cause);
