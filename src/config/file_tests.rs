@@ -136,7 +136,6 @@ fn tikv_keys_that_resemble_ours_are_no_mistakes() {
         "resolved-ts.enable",
         "rocksdb.defaultcf.block-size",
         "rocksdb.max-background-flushes",
-        "server.snap-max-write-bytes-per-sec",
         "storage.reserve-raft-space",
     ] {
         assert_eq!(load(&format!("{key} = 1")).expect(key).1, [key]);
@@ -232,4 +231,38 @@ fn directories_of_tikv_and_the_stock_pd_are_refused() {
         let refusal = refuse_foreign_data(dir.path()).err().map(|error| error.to_string());
         assert_eq!(refusal.is_some_and(|text| text.contains("\"Migrating from TiKV\"")), is_foreign, "{path}");
     }
+}
+
+#[test]
+fn an_older_name_of_a_setting_applies() {
+    let caches = "[rocksdb]\ndefaultcf.block-cache-size = '1GB'\nwritecf.block-cache-size = '512MB'\n\
+                  lockcf.block-cache-size = '512MB'";
+    for (older, present) in [
+        ("server.snap-max-write-bytes-per-sec = '10MB'", "server.snap-io-max-bytes-per-sec = '10MB'"),
+        ("raftstore.region-split-size = '64MB'", "coprocessor.region-split-size = '64MB'"),
+        ("raftstore.region-max-size = '1GB'", "coprocessor.region-max-size = '1GB'"),
+        ("log-rotation-size = '1GB'", "log.file.max-size = 1024"),
+        (caches, "storage.block-cache.capacity = '2GB'"),
+    ] {
+        let ((config, notes), (expected, _)) = (restart(older).expect(older), restart(present).expect(present));
+        assert_eq!((serde_json::json!(config), notes), (serde_json::json!(expected), Notes::default()), "{older}");
+    }
+    let (config, notes) = restart("log-rotation-size = '1GB'\nlog.file.max-size = 5").expect("valid");
+    assert_eq!(serde_json::json!(config)["log.file.max-size"], 5);
+    assert_eq!(notes.warnings, ["test.toml, line 1: log.file.max-size counts instead of log-rotation-size"]);
+    for faulty in ["raftstore.region-max-size = 'large'", "raftstore.region-max-size = 1", "log-rotation-size = []"] {
+        let (_, notes) = restart(faulty).expect("a restart skips it");
+        assert_matches!(&notes.mistakes[..], [mistake] if mistake.contains(faulty.split(' ').next().unwrap_or_default()));
+    }
+}
+
+#[test]
+fn a_master_key_turns_redaction_on_unless_the_file_decides() {
+    use base::redact::Mode;
+    let key = "security.encryption.master-key = { type = 'file', path = 'key' }\n";
+    assert_eq!(restart("").expect("valid").0.redact_info_log, Mode::Off);
+    assert_eq!(restart(key).expect("valid").0.redact_info_log, Mode::On);
+    let (config, _) = restart(format!("{key}security.redact-info-log = false")).expect("valid");
+    let variable = ("BASALT_SECURITY__REDACT_INFO_LOG".to_owned(), "false".to_owned());
+    assert!(config.redact_info_log == Mode::Off && config.security_variables().expect("valid").contains(&variable));
 }

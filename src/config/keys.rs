@@ -349,6 +349,7 @@ keys! {
     #[key("security.authorization.admins", "list")]
     authorization_admins: Vec<String> = Vec::new(),
     /// `true` or `"on"` logs `?` for keys and values, and `"marker"` logs `‹HEX›`. Both hide keys in the web console.
+    /// With a master key, the default is `true`.
     #[key("security.redact-info-log", "redaction")]
     redact_info_log: base::redact::Mode = base::redact::Mode::Off,
     /// Encryption of new data: `plaintext`, `aes128-ctr`, `aes192-ctr`, `aes256-ctr` or `sm4-ctr`. Any but `plaintext`

@@ -12,7 +12,7 @@ use toml::Value;
 
 use super::file::{Document, dotted};
 use super::role::ALIASES;
-use super::{Config, MEMORY_LIMIT_VARIABLE, Notes, Role, member, security, spelling};
+use super::{Config, MEMORY_LIMIT_VARIABLE, Notes, Role, member, older_names, security, spelling};
 use crate::config::ConfigArgs;
 
 impl Config {
@@ -34,12 +34,25 @@ pub(super) struct Setting {
     pub(super) value: Value,
     /// The file and line, the variable or the flag.
     pub(super) place: String,
-    is_from_file: bool,
+    source: Source,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    File,
+    /// A key of the file that earlier releases ignore, so that a running process may have any value for it.
+    OlderName,
+    Other,
 }
 
 impl Setting {
     fn new(place: &str, key: &str, value: Value) -> Setting {
-        Setting { key: key.to_owned(), value, place: place.to_owned(), is_from_file: false }
+        Setting { key: key.to_owned(), value, place: place.to_owned(), source: Source::Other }
+    }
+
+    /// Returns the setting that an older name in a file stands for.
+    pub(super) fn renamed(place: &str, key: &str, value: Value) -> Setting {
+        Setting { source: Source::OlderName, ..Setting::new(place, key, value) }
     }
 }
 
@@ -90,6 +103,7 @@ impl Loader {
     fn merge_document(&mut self, document: &Document) -> Result<()> {
         let mut entries = Vec::new();
         self.flatten(document, "", &document.table, &mut entries);
+        older_names::rename(self.role, &mut entries, &mut self.notes);
         entries.sort_by_key(|entry| canonical(&entry.key) == entry.key);
         entries.into_iter().try_for_each(|entry| self.merge_entry(entry))
     }
@@ -102,9 +116,12 @@ impl Loader {
                 Value::Table(inner) if !self.known_keys.contains(&key) && !security::is_unknown_section(&key) => {
                     self.flatten(document, &key, inner, entries);
                 }
-                _ => {
-                    entries.push(Setting { place: document.place(&key), key, value: value.clone(), is_from_file: true })
-                }
+                _ => entries.push(Setting {
+                    place: document.place(&key),
+                    key,
+                    value: value.clone(),
+                    source: Source::File,
+                }),
             }
         }
     }
@@ -181,7 +198,8 @@ impl Loader {
     /// Fails with `error` at the setting's place, or notes it as a mistake if the setting may be skipped.
     fn reject(&mut self, setting: &Setting, error: anyhow::Error) -> Result<()> {
         let error = error.context(setting.place.clone());
-        if !(setting.is_from_file && self.role.is_skippable(&setting.key)) {
+        let is_skippable = setting.source == Source::File && self.role.is_skippable(&setting.key);
+        if !is_skippable && setting.source != Source::OlderName {
             bail!(error);
         }
         self.notes.mistakes.push(format!("{error:#}"));
@@ -233,7 +251,10 @@ pub(super) fn canonical(key: &str) -> &str {
 }
 
 fn validated(settings: &[Setting]) -> Result<Config> {
-    let config: Config = extract(settings)?;
+    let mut config: Config = extract(settings)?;
+    if settings.iter().all(|setting| setting.key != security::REDACTION_KEY) {
+        config.redact_info_log = config.default_redaction();
+    }
     config.validate()?;
     Ok(config)
 }

@@ -20,6 +20,7 @@ mod master_key;
 pub(crate) mod member;
 mod node;
 mod notes;
+pub(crate) mod older_names;
 mod online;
 #[cfg(test)]
 mod online_tests;

@@ -35,10 +35,9 @@ pub(crate) const TIKV_SECTIONS: [&str; 27] = [
 ];
 
 /// TiKV's keys without a section that are ignored with a warning.
-pub(crate) const TIKV_TOP_LEVEL: [&str; 8] = [
+pub(crate) const TIKV_TOP_LEVEL: [&str; 7] = [
     "abort-on-panic",
     "enable-io-snoop",
-    "log-rotation-size",
     "log-rotation-timespan",
     "memory-usage-high-water",
     "panic-when-unexpected-key-or-data",

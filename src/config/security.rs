@@ -9,7 +9,9 @@ use serde_json::json;
 use toml::Value;
 
 use super::keys::KEYS;
-use super::{Config, spelling};
+use super::{Config, MasterKeyType, spelling};
+
+pub(super) const REDACTION_KEY: &str = "security.redact-info-log";
 
 /// Returns the tables that hold security keys.
 fn sections() -> BTreeSet<&'static str> {
@@ -43,7 +45,8 @@ impl Config {
     /// # Errors
     /// An item of a list has a comma, which a variable cannot express.
     pub fn security_variables(&self) -> Result<Vec<(String, String)>> {
-        let (mut values, defaults) = (json!(self), json!(Config::default()));
+        let (mut values, mut defaults) = (json!(self), json!(Config::default()));
+        defaults[REDACTION_KEY] = (self.default_redaction() == base::redact::Mode::On).into();
         self.credentials().for_each(|(key, value)| values[key] = value.into());
         let text = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let variable = |key: &str| {
@@ -54,6 +57,12 @@ impl Config {
         };
         let keys = KEYS.iter().map(|key| key.name);
         keys.filter(|key| is_security_key(key) && values[key] != defaults[key]).map(variable).collect()
+    }
+
+    /// Logs are not encrypted, so those of a process with a master key must not have its keys and values.
+    pub(super) fn default_redaction(&self) -> base::redact::Mode {
+        let has_master_key = self.master_key_type != MasterKeyType::Plaintext;
+        if has_master_key { base::redact::Mode::On } else { base::redact::Mode::Off }
     }
 }
 

@@ -107,7 +107,7 @@ fn to_ratio(value: &Value) -> Result<f64> {
     ratio.with_context(|| format!("expected a number from 0 to 1, found {value}"))
 }
 
-fn to_size(value: &Value) -> Result<u64> {
+pub(super) fn to_size(value: &Value) -> Result<u64> {
     value.as_str().map_or_else(|| to_integer(value), parse_size)
 }
 
@@ -124,7 +124,7 @@ fn to_duration_or_millis(value: &Value) -> Result<Duration> {
     }
 }
 
-fn to_boolean(value: &Value) -> Result<bool> {
+pub(super) fn to_boolean(value: &Value) -> Result<bool> {
     let boolean = value.as_bool().or_else(|| value.as_str()?.trim().to_ascii_lowercase().parse().ok());
     boolean.with_context(|| format!("expected true or false, found {value}"))
 }

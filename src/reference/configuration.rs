@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::{assert_current, row, table_header};
 use crate::config::keys::{KEYS, Key};
+use crate::config::older_names::{CACHE, CACHE_PARTS, OLDER_NAMES};
 use crate::config::role::{ALIASES, PD_TOP_LEVEL, TIKV_SECTIONS, TIKV_TOP_LEVEL};
 use crate::config::values::{parse_duration, parse_size};
 use crate::config::{Config, Role, member};
@@ -111,9 +112,13 @@ fn format_default(key: &Key, value: &Value) -> String {
 fn the_configuration_page_is_current() {
     let (sections, top_level) = (code_list(&TIKV_SECTIONS), code_list(&TIKV_TOP_LEVEL));
     let aliases = ALIASES.map(|(alias, key)| format!("`{alias}` for `{key}`")).join(", ");
+    let older = OLDER_NAMES.map(|(_, older, present, _)| format!("| `{older}` | `{present}` |\n")).concat();
+    let cache_parts = code_list(&CACHE_PARTS);
     let mut page = format!(
         "{INTRODUCTION}\nTiKV's sections are {sections}. Its top-level keys are {top_level}.\n\n\
-         These names are also accepted: {aliases}.\n"
+         These names are also accepted: {aliases}.\n\n\
+         A file may also have the older names that TiKV and PD still take. If it has both names, the present one counts.\n\n\
+         | Older name | Present key |\n|---|---|\n{older}| The sum of {cache_parts}, if all are set | `{CACHE}` |\n"
     );
     let defaults = json!(Config::default());
     for keys in KEYS.chunk_by(|a, b| section(a) == section(b)) {

@@ -103,3 +103,10 @@ fn a_file_of_pd_sets_the_member_and_the_new_cluster() {
     let shown = [&document["log"]["level"], &document["security"]["cacert-path"], &document["security"]["cert-path"]];
     assert_eq!(shown, ["warn", "ca", "flag"]);
 }
+
+#[test]
+fn an_older_name_of_a_scheduling_setting_applies() {
+    let (config, notes) = load("schedule.disable-remove-extra-replica = true", "").expect("valid");
+    assert_eq!(config.server.initial_settings, [("enable-remove-extra-replica".to_owned(), json!(false))]);
+    assert_eq!(notes, Notes::default());
+}
