@@ -30,6 +30,13 @@ pub struct Watermarks {
     pub observed_at_ms: u64,
     /// The cluster's txn safe point.
     pub txn_safe_point: u64,
+    /// The version of the newest authorization policy that the observer has put into force.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub policy_version: u64,
+}
+
+fn is_zero(value: &u64) -> bool {
+    *value == 0
 }
 
 impl Watermarks {
@@ -52,6 +59,7 @@ impl Watermarks {
             id: self.id.max(other.id),
             keyspace_id: self.keyspace_id.max(other.keyspace_id),
             txn_safe_point: self.txn_safe_point.max(other.txn_safe_point),
+            policy_version: self.policy_version.max(other.policy_version),
             ..later
         }
     }
@@ -82,7 +90,8 @@ impl Watermarks {
 
     /// Returns whether PD can continue from these values without overflowing a counter.
     pub fn is_in_range(&self) -> bool {
-        self.id.max(self.keyspace_id) <= 1 << 53 && self.timestamp_ms.max(self.incarnation) < MILLIS_MAX
+        self.id.max(self.keyspace_id).max(self.policy_version) <= 1 << 53
+            && self.timestamp_ms.max(self.incarnation) < MILLIS_MAX
     }
 }
 

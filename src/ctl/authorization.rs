@@ -30,7 +30,11 @@ pub(super) enum AuthCommand {
     #[command(subcommand)]
     Role(RoleCommand),
     /// Print all users and roles as JSON.
-    Export,
+    Export {
+        /// Print the outdated policy that PD has withdrawn after it lost changes.
+        #[arg(long)]
+        withdrawn: bool,
+    },
     /// Replace all users and roles by those of an export.
     Import {
         /// The output of export.
@@ -153,7 +157,7 @@ pub(super) async fn run(
     let fetch = async || cluster.http(&get(PATH, Format::Fields)).await;
     let change = match command {
         AuthCommand::Show => return show(&fetch().await?, console),
-        AuthCommand::Export => return console.print(&(escape::json(&fetch().await?["policy"]) + "\n")),
+        AuthCommand::Export { withdrawn } => return export(&fetch().await?, withdrawn, console),
         AuthCommand::Import { file } => {
             let what = format!("failed to read the policy in {}", file.display());
             // A policy refuses unknown fields itself.
@@ -186,6 +190,17 @@ pub(super) async fn run(
     }
     let response = cluster.http(&post(PATH, json!(change))).await?;
     console.result(&response, &format!("The policy has version {}.\n", response["version"]))
+}
+
+fn export(state: &Value, wants_withdrawn: bool, console: &Console) -> Result<()> {
+    let has_withdrawn = !state["withdrawn"].is_null();
+    anyhow::ensure!(has_withdrawn || !wants_withdrawn, "PD has no withdrawn policy; omit --withdrawn");
+    // A regular export must not replace the last good one by an empty one.
+    anyhow::ensure!(
+        wants_withdrawn || !has_withdrawn || state["policy"]["users"] != json!({}),
+        "PD has withdrawn its outdated policy; import a current export, or review that of --withdrawn"
+    );
+    console.print(&(escape::json(&state[if wants_withdrawn { "withdrawn" } else { "policy" }]) + "\n"))
 }
 
 fn show(state: &Value, console: &Console) -> Result<()> {

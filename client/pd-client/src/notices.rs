@@ -26,6 +26,7 @@ pub struct Notice {
 /// The notices of one store.
 #[derive(Serialize, Deserialize)]
 struct Posting {
+    /// 0 for notices that count until PD deletes them.
     time_ms: u64,
     notices: Vec<Notice>,
 }
@@ -50,8 +51,8 @@ impl Notice {
     pub fn collect(pairs: &[KeyValue], now_ms: u64) -> Vec<Notice> {
         let stored = pairs.iter().filter(|pair| pair.key.starts_with(PREFIX.as_bytes()));
         let postings = stored.flat_map(|pair| serde_json::from_slice::<Posting>(&pair.value));
-        let current =
-            postings.filter(|posting| Duration::from_millis(now_ms.abs_diff(posting.time_ms)) < Notice::LIFETIME);
+        let is_recent = |time_ms| Duration::from_millis(now_ms.abs_diff(time_ms)) < Notice::LIFETIME;
+        let current = postings.filter(|posting| posting.time_ms == 0 || is_recent(posting.time_ms));
         let of_task = LogTask::decode(pairs).map(|task| task.notices(now_ms));
         let record = pairs.iter().find(|pair| pair.key == MirrorRecord::KEY);
         let of_mirror =

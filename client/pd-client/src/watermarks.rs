@@ -61,5 +61,6 @@ pub(crate) async fn fetch(channel: &Channel, cluster_id: u64) -> Result<Watermar
         timestamp_ms: number(3).max(number(4)).unwrap_or(0).div_ceil(1_000_000),
         observed_at_ms: executor::unix_time().millis(),
         txn_safe_point: value(5).and_then(decimal).unwrap_or(0),
+        ..Watermarks::default()
     })
 }

@@ -77,9 +77,17 @@ impl Authorizer {
         let policy = Policy::decode(stored)
             .inspect(|policy| tracing::info!(version = policy.version, "loaded the authorization policy"))
             .inspect_err(|error| tracing::error!(%error, "refusing all users but the configured ones"));
+        self.replace(policy.ok());
+    }
+
+    /// Drops the policy. Users that the settings do not name are told to retry.
+    pub fn unload(&self) {
+        self.replace(None);
+    }
+
+    fn replace(&self, policy: Option<Policy>) {
         let mut current = lock(&self.current);
-        let _freed_after_unlock =
-            std::mem::replace(&mut *current, Current { policy: policy.ok(), ..Current::default() });
+        let _freed_after_unlock = std::mem::replace(&mut *current, Current { policy, ..Current::default() });
         self.generation.fetch_add(1, Ordering::Relaxed);
         drop(current);
     }

@@ -25,9 +25,14 @@ pub(super) async fn route(leader_state: &LeaderState, request: &HttpRequest) -> 
     is_admin.map_err(|denial| Failure::new(403, caller.refuse(&"the authorization policy", denial).message))?;
     match request.method.as_str() {
         "GET" => {
-            let policy = leader_state.read(|state| state.policy()).await?.map_err(|error| Failure::new(500, error))?;
+            let (policy, withdrawn) = leader_state.read(|state| (state.policy(), state.withdrawn_policy())).await?;
+            let policy = policy.map_err(|error| Failure::new(500, error))?;
             let auth::Settings { mode, nodes, admins } = authorizer.settings();
-            ok_large(json!({ "mode": mode, "nodes": nodes, "admins": admins, "policy": policy })).await
+            let mut shown = json!({ "mode": mode, "nodes": nodes, "admins": admins, "policy": policy });
+            if let Some(withdrawn) = withdrawn {
+                shown["withdrawn"] = json!(withdrawn);
+            }
+            ok_large(shown).await
         }
         "POST" => {
             let change: Change = json_body(request)?;

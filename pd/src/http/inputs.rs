@@ -19,6 +19,7 @@ pub const WATERMARKS_SHAPE: Shape = Object(&[
     ("timestamp_ms", Unsigned),
     ("observed_at_ms", Unsigned),
     ("txn_safe_point", Unsigned),
+    ("policy_version", Unsigned),
     // Without a misspelt bound, PD would allocate IDs or timestamps twice.
     (OTHER, Refused),
 ]);

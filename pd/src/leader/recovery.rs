@@ -51,6 +51,7 @@ pub(crate) async fn recover(
             );
         }
         state.restore_keyspaces(&request.keyspaces, now);
+        catch_up_policy(state, &request.floors);
         if is_complete {
             state.stop_awaiting_store();
         }
@@ -80,18 +81,29 @@ pub(crate) async fn learn_from_store(
     let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
     let floors = reported.map(|(marks, now_ms)| floors_of(&leader_state.peek(), marks, now_ms)).unwrap_or_default();
     let floors = Some(floors).filter(Watermarks::is_in_range).unwrap_or_default();
+    let seen = reported.map(|(marks, _)| marks).filter(Watermarks::is_in_range).unwrap_or_default();
     let ends_wait = has_regions && leader_state.peek().is_awaiting_store();
-    if !ends_wait && !leader_state.peek().is_below(&floors) {
+    if !ends_wait && !leader_state.peek().is_below(&floors) && !leader_state.peek().is_policy_behind(&seen) {
         return Ok(());
     }
     tracing::info!(?floors, "resuming above the watermarks of a store");
     raise_counters(leader_state, |state| {
         state.raise_to(&floors);
+        catch_up_policy(state, &seen);
         if ends_wait {
             state.stop_awaiting_store();
         }
     })
     .await
+}
+
+fn catch_up_policy(state: &mut State, seen: &Watermarks) {
+    if state.catch_up_policy(seen) {
+        tracing::error!(
+            version = seen.policy_version,
+            "withdrew the authorization policy, because a store has seen a later one; run `basalt ctl auth import`"
+        );
+    }
 }
 
 /// Ensures that no id of a reported region is allocated again, even if PD's counter was set too low.

@@ -175,15 +175,18 @@ impl Member {
         self.changed.raise();
     }
 
-    /// Puts the applied authorization policy into force.
+    /// Puts the applied authorization policy into force. After a recovery, a store must first confirm that it is current.
     fn sync_policy(&self) {
         let Some(authorizer) = &self.config.server.authorizer else { return };
         let node = self.node.borrow();
         let record = node.state().policy_record();
-        let revision = Some(record.map_or(0, |record| record.mod_revision));
+        let revision = (!node.state().is_awaiting_store()).then(|| record.map_or(0, |record| record.mod_revision));
         // Without a cluster id, the member has yet to receive the state.
         if node.state().cluster_id() != ClusterId(0) && self.policy_revision.replace(revision) != revision {
-            authorizer.load(record.map(|record| &record.value[..]));
+            match revision {
+                Some(_) => authorizer.load(record.map(|record| &record.value[..])),
+                None => authorizer.unload(),
+            }
         }
     }
 

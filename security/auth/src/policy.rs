@@ -91,6 +91,15 @@ impl Policy {
         }
     }
 
+    /// Returns the version in a value of [`POLICY_KEY`], unless that is unreadable. Skips the users and roles.
+    pub fn version_of(stored: Option<&[u8]>) -> Option<u64> {
+        #[derive(Deserialize)]
+        struct Version {
+            version: u64,
+        }
+        stored.map_or(Some(0), |stored| Some(serde_json::from_slice::<Stored<Version>>(stored).ok()?.policy.version))
+    }
+
     /// Returns the value of [`POLICY_KEY`].
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(&Stored { format: FORMAT, policy: self }).expect("plain data is valid JSON")

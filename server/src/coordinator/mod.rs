@@ -62,6 +62,7 @@ pub(crate) struct Coordinator {
     pub(crate) gc_notices: RefCell<Vec<pd_client::Notice>>,
     pub(crate) readiness: Cell<Readiness>,
     pub(crate) wake_store_heartbeat: executor::Notify,
+    pub(crate) wake_watermarks: executor::Notify,
     /// Wakes the tasks that wait for an interval of the settings.
     pub(crate) settings_changed: executor::Notify,
     pub(crate) compare_metrics: CompareMetrics,
@@ -91,6 +92,7 @@ impl Coordinator {
             gc_notices: RefCell::default(),
             readiness: Cell::new(Readiness::Ready),
             wake_store_heartbeat: executor::Notify::new(),
+            wake_watermarks: executor::Notify::new(),
             settings_changed: executor::Notify::new(),
             compare_metrics: CompareMetrics::default(),
             pd_metrics: PdStreamMetrics::default(),

@@ -61,7 +61,8 @@ pub(crate) async fn follow(
     start: Option<StoreStart>,
 ) {
     let Ok(pd) = coordinator.pd() else { return };
-    let (mut saved, mut is_failing) = (pd.watermarks(), false);
+    // The node may have loaded a policy since it read the file.
+    let (mut saved, mut is_failing) = (Watermarks { policy_version: 0, ..pd.watermarks() }, false);
     loop {
         if let Err(error) = poll(&coordinator, &pd, &store, start.as_ref()).await {
             tracing::debug!(%error, "failed to fetch PD's watermarks");
@@ -77,7 +78,7 @@ pub(crate) async fn follow(
                 }
             }
         }
-        executor::sleep(Watermarks::POLL_INTERVAL).await;
+        let _ = executor::timeout(Watermarks::POLL_INTERVAL, coordinator.wake_watermarks.notified()).await;
     }
 }
 
@@ -107,8 +108,15 @@ mod tests {
     fn format_1_is_readable_and_later_formats_are_not() {
         let text = r#"{"format":1,"cluster_id":7,"watermarks":{"incarnation":1,"id":2,"keyspace_id":3,
             "timestamp_ms":4,"observed_at_ms":5,"txn_safe_point":6}}"#;
-        let expected =
-            Watermarks { incarnation: 1, id: 2, keyspace_id: 3, timestamp_ms: 4, observed_at_ms: 5, txn_safe_point: 6 };
+        let expected = Watermarks {
+            incarnation: 1,
+            id: 2,
+            keyspace_id: 3,
+            timestamp_ms: 4,
+            observed_at_ms: 5,
+            txn_safe_point: 6,
+            policy_version: 0,
+        };
         assert_eq!(parse(text.as_bytes()).expect("format 1").watermarks, expected);
         assert!(parse(text.replace(r#""format":1"#, r#""format":2"#).as_bytes()).is_err());
     }

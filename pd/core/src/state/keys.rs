@@ -103,6 +103,16 @@ impl Keys {
         self.key("basalt/recovery/awaiting_store")
     }
 
+    /// The version of the policy that the last forced group started with. An import deletes it.
+    pub(super) fn forced_policy_version(&self) -> Vec<u8> {
+        self.key("basalt/recovery/policy_version")
+    }
+
+    /// The policy that was withdrawn as outdated. An import deletes it.
+    pub(super) fn withdrawn_policy(&self) -> Vec<u8> {
+        self.key("basalt/recovery/withdrawn_policy")
+    }
+
     /// The target of the last long jump of the timestamps, in nanoseconds.
     pub(super) fn announced_timestamp(&self) -> Vec<u8> {
         self.key(Watermarks::ANNOUNCED_KEY)

@@ -73,9 +73,9 @@ impl State {
         }
     }
 
-    /// Returns whether a durable counter is below its floor.
+    /// Returns whether a durable counter is below its floor. The policy is [judged apart](Self::is_policy_behind).
     pub fn is_below(&self, floors: &Watermarks) -> bool {
-        self.counters().join(*floors) != self.counters()
+        self.counters().join(Watermarks { policy_version: 0, ..*floors }) != self.counters()
     }
 
     /// Returns the durable counters.
@@ -85,8 +85,8 @@ impl State {
             id: self.get_u64(&self.keys.alloc_id()).unwrap_or(0),
             keyspace_id: self.get_u64(&self.keys.keyspace_alloc_id()).unwrap_or(0),
             timestamp_ms: self.timestamp_bound(),
-            observed_at_ms: 0,
             txn_safe_point: self.txn_safe_point(GcScope::CLUSTER),
+            ..Watermarks::default()
         }
     }
 
@@ -95,6 +95,7 @@ impl State {
         self.raise_to(&self.counters().at_least(now.millis()).with_margins());
         self.start_incarnation(0, now);
         self.put_u64(self.keys.forced_incarnation(), self.incarnation());
+        self.record_forced_policy();
         if self.is_bootstrapped() {
             self.put_u64(self.keys.awaiting_store(), 1);
             self.hold_gc(SURVIVOR_BARRIER_TTL, now);
