@@ -85,8 +85,11 @@ test_package() {
   dpkg --install "$work"/*.deb >>"$work/dpkg.log"
   run_units /usr/lib/systemd/system
   echo "# edited" >>/etc/basalt/node.toml
+  chown root:root /etc/basalt/node.toml
+  chmod 644 /etc/basalt/node.toml
   dpkg --install "$work"/*.deb >>"$work/dpkg.log"
   grep -q "# edited" /etc/basalt/node.toml || fail "an upgrade has replaced the configuration"
+  [ "$(stat -c '%a %G' /etc/basalt/*.toml | sort -u)" = "640 basalt" ] || fail "the configuration is not closed to others"
   dpkg --purge basalt >>"$work/dpkg.log"
   [[ ! -e /usr/bin/basalt && -d /var/lib/basalt/node ]] || fail "a purge must remove the binary and keep the data"
 }
@@ -96,9 +99,9 @@ install_tarball() {
   tar -xf "$work"/*.tar.gz -C "$work/$product" --strip-components=1
   cd "$work/$product"
   install bin/basalt /usr/local/bin
-  install -D -m 644 -t /etc/basalt config/*
-  install -D -m 644 -t /etc/systemd/system systemd/*
   useradd --system --user-group --home-dir /var/lib/basalt basalt
+  install -D -m 640 -g basalt -t /etc/basalt config/*
+  install -D -m 644 -t /etc/systemd/system systemd/*
   # systemd's StateDirectory.
   install -d -o basalt -g basalt /var/lib/basalt
 }

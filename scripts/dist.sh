@@ -91,7 +91,7 @@ make_package() (
   root=$work/package
   cd "$work/source/packaging"
   install -D "$binary" "$root/usr/bin/basalt"
-  install -D -m 644 -t "$root/etc/basalt" config/*
+  install -D -m 640 -t "$root/etc/basalt" config/*
   install -D -m 644 -t "$root/usr/lib/systemd/system" systemd/*
   install -D -t "$root/DEBIAN" debian/{postinst,prerm,postrm}
   add_documents "$root/usr/share/doc/basalt"

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 
 use crate::config::ConfigArgs;
 use crate::config::{Config, MasterKeyType, Notes, Role, refuse_foreign_data};
+use crate::file_modes;
 use crate::logging::{self, LogFilter, LogSettings};
 
 /// A server whose configuration is loaded.
@@ -29,6 +30,7 @@ impl Launch<'_> {
             eprintln!("warning: {message}");
         }
         self.config.check_master_key()?;
+        self.config.master_key_files().try_for_each(|(key, path)| file_modes::check_key_file(&key, path))?;
         for message in self.notes.messages() {
             eprintln!("warning: {message}");
         }
@@ -39,6 +41,7 @@ impl Launch<'_> {
     pub fn run(&self, data_dir: &Path, server: impl FnOnce(LogFilter) -> Result<()>) -> Result<()> {
         if !self.role.has_data_in(data_dir) {
             refuse_foreign_data(data_dir)?;
+            self.config.master_key_files().try_for_each(|(key, path)| file_modes::check_key_file(&key, path))?;
             executor::mounts::refuse_unmounted(data_dir)?;
             self.notes.refuse_mistakes()?;
         }
@@ -57,8 +60,16 @@ impl Launch<'_> {
             if self.config.master_key_type != MasterKeyType::Plaintext {
                 executor::disable_core_dumps();
             }
+            for (key, path) in self.config.master_key_files() {
+                match file_modes::close_key_file(&key, path) {
+                    // Existing data must stay available.
+                    Err(error) if self.role.has_data_in(data_dir) => tracing::warn!("{error}"),
+                    outcome => outcome?,
+                }
+            }
             std::fs::create_dir_all(data_dir)
                 .with_context(|| format!("failed to create the data directory {}", data_dir.display()))?;
+            file_modes::close_directory(data_dir);
             server(filter)
         })
     }

@@ -40,6 +40,10 @@ fn is_removal(error: &anyhow::Error) -> bool {
 }
 
 fn run(cli: Cli) -> Result<()> {
+    // Certificates are public, and their keys get a mode of their own.
+    if !matches!(cli.command, Command::Cert(_)) {
+        basalt::file_modes::close_new_files();
+    }
     // A server starts its log itself, once it has read its configuration.
     if !matches!(cli.command, Command::Serve(_) | Command::Pd(_)) {
         basalt::logging::init();

@@ -35,7 +35,11 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
     executor::LogFile::allow_buffered(args.allow_buffered);
     executor::preflight(args.io, Some(&member.server.data_dir))?;
     let config = pd::PdConfig {
-        server: net::ServerConfig { tls: member.shared.server_tls()?, ..member.server.server.clone() },
+        server: net::ServerConfig {
+            tls: member.shared.server_tls()?,
+            browser_hosts: member.browser_hosts(),
+            ..member.server.server.clone()
+        },
         process: Some(member.process(log_filter)),
         force_new_cluster: args.force_new_cluster,
         ..member.server.clone()

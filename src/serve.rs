@@ -27,6 +27,7 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
     if args.common.config_check {
         Sizing::new(&config, &Machine::detect(), args.cores, NodeIdent::stored_shards(&config.data_dir))?;
         config.listen_addresses()?;
+        config.token_recipients()?;
         check_overrides(&config.data_dir)?;
         return launch.check();
     }
@@ -57,6 +58,10 @@ fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilte
     for warning in &sizing.warnings {
         tracing::warn!("{warning}");
     }
+    config.token_recipients()?.enforce();
+    if let Some(log_dir) = config.log_dir()?.path {
+        basalt::file_modes::close_directory(&log_dir);
+    }
     executor::LogFile::allow_buffered(args.allow_buffered);
     args.inject_fault.inject();
     let io = executor::preflight(args.io, Some(&config.data_dir))?;
@@ -74,6 +79,8 @@ fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilte
     });
     let live = open_live_config(Origin { config: config.clone(), notes: notes.clone(), sizing, machine, log, reload })?;
     let (config, sizing) = live.effective();
+    let own_addresses = [&config.addr, &config.advertise_addr, &config.status_addr, &config.advertise_status_addr];
+    let browser_hosts = config.browser_hosts.iter().chain(own_addresses).cloned().collect();
     let node_config = NodeConfig {
         listen,
         advertise: config.advertise_addr.clone(),
@@ -93,7 +100,7 @@ fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilte
         service: sizing.service,
         snapshots: config.snapshots(),
         log: sizing.log.clone(),
-        server: net::ServerConfig { tls: config.server_tls()?, ..sizing.server.clone() },
+        server: net::ServerConfig { tls: config.server_tls()?, browser_hosts, ..sizing.server.clone() },
         region_heartbeat: config.pd_heartbeat,
         store_heartbeat: config.pd_store_heartbeat,
         source: Some(live.clone()),

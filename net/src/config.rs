@@ -107,6 +107,9 @@ pub struct ServerConfig {
     /// Idle timeout of an HTTP/1.1 connection between requests. Default: 75 s, slightly above that of common clients.
     #[default(Duration::from_secs(75))]
     pub http1_idle_timeout: Duration,
+    /// The names under which a browser is served without TLS, besides IP addresses and `localhost`. Of an address or a
+    /// URL, only the host counts. Default: none.
+    pub browser_hosts: Vec<String>,
     /// If set, the server accepts only mutual TLS. Otherwise it accepts only plaintext. Default: `None`.
     pub tls: Option<Tls>,
     /// If set, each gRPC call must pass its rule, and so must each request to a [`guarded_http`](crate::guarded_http())

@@ -338,6 +338,13 @@ keys! {
     /// Common names or DNS names that client certificates may have. An empty list admits every certificate of the CA.
     #[key("security.cert-allowed-cn", "list")]
     cert_allowed_cn: Vec<String> = Vec::new(),
+    /// Host names under which a browser is served without TLS, besides IP addresses, `localhost` and the process's own.
+    #[key("security.browser-hosts", "list")]
+    browser_hosts: Vec<String> = Vec::new(),
+    /// URLs of storage and KMS servers that may receive the tokens of a node's own cloud credentials, besides those of
+    /// AWS, Google and Azure.
+    #[key("security.credential-endpoints", "list")]
+    credential_endpoints: Vec<String> = Vec::new(),
     /// `off`, `log` or `enforce`. With `enforce`, a client may do only what the roles of its certificate's common name
     /// allow. `log` only logs what `enforce` would refuse. Both need mutual TLS.
     #[key("security.authorization.mode", "choice")]

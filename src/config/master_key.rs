@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use encryption::{MasterKey, MasterKeyFile, RecoverError, RecoveredKey, WrappingKey};
-use external_storage::{Kms, Wrapped};
+use external_storage::{Kms, Recipients, Wrapped};
 use proto::encryptionpb::{AwsKms, AzureKms, GcpKms, MasterKeyKms};
 
 use super::Config;
@@ -165,6 +165,25 @@ impl Config {
                 kms: previous,
             },
         ]
+    }
+
+    /// Returns the settings that name a file with a master key, and their paths.
+    pub(crate) fn master_key_files(&self) -> impl Iterator<Item = (String, &Path)> {
+        let files = self.master_key_tables().into_iter().filter(|table| table.kind == MasterKeyType::File);
+        files.map(|table| (format!("{SECTION}.{}.path", table.name), table.path))
+    }
+
+    /// Returns the servers that may receive the tokens of a node: the listed ones, and those of its master keys.
+    ///
+    /// # Errors
+    /// A listed URL is malformed.
+    pub fn token_recipients(&self) -> Result<Recipients> {
+        let of_table =
+            |table: MasterKeyTable<'_>| [table.kms.endpoint, table.kms.azure_kms.unwrap_or_default().key_vault_url];
+        // A vault may also be given by its name.
+        let of_kms = self.master_key_tables().into_iter().flat_map(of_table).filter(|url| url.contains("://"));
+        let urls = Vec::from_iter(self.credential_endpoints.iter().cloned().chain(of_kms));
+        Recipients::new(&urls).context("invalid security.credential-endpoints, or endpoint of a master key")
     }
 
     /// Returns a warning for each key of Azure's HSM that is set.

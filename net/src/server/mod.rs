@@ -2,6 +2,7 @@
 
 mod accept;
 mod arrival;
+mod browser;
 mod call;
 mod call_set;
 mod connection;

@@ -54,6 +54,7 @@ impl PlainCall {
 
     async fn read_body(&mut self, mut stream: RecvStream) -> Result<BodyBuffer, Rejection> {
         check_head(&self.head)?;
+        super::browser::check(&self.head, self.shared.config())?;
         if stream.is_end_stream() {
             return BodyBuffer::new(&self.shared.core, Some(0));
         }

@@ -57,6 +57,13 @@ impl MemberConfig {
         MemberConfig::with_flags(loader, args)
     }
 
+    /// Returns the names under which a browser is served without TLS.
+    pub fn browser_hosts(&self) -> Vec<String> {
+        let in_group = self.server.initial_cluster.iter().map(|(_, url)| url);
+        let own = self.own.client_urls.iter().chain(&self.own.advertise_client_urls).chain(&self.server.advertise_url);
+        self.shared.browser_hosts.iter().chain(own).chain(in_group).cloned().collect()
+    }
+
     fn with_flags(mut loader: Loader, args: &PdArgs) -> Result<(MemberConfig, Notes)> {
         merge_flags(&mut loader, args)?;
         let (mut shared, mut own) = (loader.finish()?, loader.member_keys()?);

@@ -9,6 +9,7 @@ use url::Url;
 
 use super::identity;
 use crate::cloud::grant::Grant;
+use crate::cloud::recipients;
 use crate::cloud::settings::{Env, check, is_label, is_name, is_under, server_url};
 use crate::{Error, ErrorKind, Result};
 
@@ -108,7 +109,8 @@ pub(super) fn credentials(azure: &AzureBlobStorage, env: Env<'_>) -> Result<Cred
     if let Some(credential) = fixed_credential(azure)? {
         Ok(Credentials::Fixed(credential))
     } else if let Some(grant) = identity::of_env(RESOURCE, env)? {
-        Ok(Credentials::Tokens(grant))
+        let endpoint = endpoint(azure)?;
+        recipients::check(&endpoint, is_under(&endpoint, &DOMAINS)).map(|()| Credentials::Tokens(grant))
     } else if is_under(&endpoint(azure)?, &DOMAINS) {
         identity::machine(RESOURCE, env("AZURE_CLIENT_ID")).map(Credentials::Tokens)
     } else {

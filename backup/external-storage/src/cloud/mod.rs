@@ -4,6 +4,7 @@ pub(crate) mod grant;
 pub(crate) mod http;
 pub(crate) mod jwt;
 pub(crate) mod objects;
+pub(crate) mod recipients;
 pub(crate) mod rest;
 pub(crate) mod retry;
 pub(crate) mod settings;

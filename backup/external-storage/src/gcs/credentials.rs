@@ -5,6 +5,7 @@ use url::Url;
 
 use crate::cloud::grant::{Field, Grant};
 use crate::cloud::jwt::Jwt;
+use crate::cloud::recipients;
 use crate::cloud::settings::{Env, is_under, read_file, server_url};
 use crate::{Error, ErrorKind, Result};
 
@@ -12,6 +13,7 @@ const FILE_VARIABLE: &str = "GOOGLE_APPLICATION_CREDENTIALS";
 const SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
 const TOKEN_URL: &str = "https://oauth2.googleapis.com/token";
 const MACHINE_URL: &str = "http://metadata.google.internal/computeMetadata/v1/instance/service-accounts/default/token";
+const DOMAIN: &str = ".googleapis.com";
 const FEDERATED: &str = "external_account";
 
 /// Returns the grant of the credentials that a request has, or else that of this process.
@@ -26,14 +28,20 @@ pub(super) fn of_request(blob: &str, endpoint: &Url, env: Env<'_>) -> Result<Gra
              --send-credentials-to-tikv=false"
         )));
     }
-    parse(blob)
+    if is_federated(blob) { parse_own(blob, endpoint) } else { parse(blob) }
+}
+
+/// Like [`parse`], for credentials that come from a file of this machine.
+pub(crate) fn parse_own(text: &str, endpoint: &Url) -> Result<Grant> {
+    recipients::check(endpoint, is_under(endpoint, &[DOMAIN]))?;
+    parse(text)
 }
 
 /// Returns the grant of the process's file, or else that of the machine. Only Google may get the machine's token.
 pub(crate) fn of_process(endpoint: &Url, env: Env<'_>) -> Result<Grant> {
     match own_file(env)? {
-        Some(text) => parse(&text),
-        None if is_under(endpoint, &[".googleapis.com"]) => {
+        Some(text) => parse_own(&text, endpoint),
+        None if is_under(endpoint, &[DOMAIN]) => {
             let url = Url::parse(MACHINE_URL).map_err(Error::invalid)?;
             Ok(Grant::Machine { url, header: ("metadata-flavor", "Google") })
         }

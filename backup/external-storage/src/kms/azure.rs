@@ -12,6 +12,7 @@ use url::Url;
 use super::{Key, KmsError, Wrapped, before_request, malformed, post, random_key, refusal, to_key};
 use crate::azure::identity::{self, Proof};
 use crate::cloud::grant::Grant;
+use crate::cloud::recipients;
 use crate::cloud::settings::{check, is_name, is_under, join, process_env, read_file, server_url};
 use crate::{Error, ErrorKind};
 
@@ -101,9 +102,11 @@ impl Azure {
     fn grant(&self) -> crate::Result<Grant> {
         let (settings, domain) = (&self.settings, DOMAINS.into_iter().find(|domain| is_under(&self.vault, &[domain])));
         let resource = format!("https://{}", &domain.unwrap_or(DOMAINS[0])[1..]);
+        let check_vault = || recipients::check(&self.vault, domain.is_some());
         let proof = if !settings.client_certificate.is_empty() {
             Proof::Certificate(settings.client_certificate.clone())
         } else if !settings.client_certificate_path.is_empty() {
+            check_vault()?;
             Proof::Certificate(read_file("client-certificate-path", &settings.client_certificate_path)?)
         } else if !settings.client_secret.is_empty() {
             Proof::Secret(settings.client_secret.clone())
@@ -114,7 +117,7 @@ impl Azure {
                 _ => process_env(name),
             };
             return match identity::of_env(&resource, &env)? {
-                Some(grant) => Ok(grant),
+                Some(grant) => check_vault().map(|()| grant),
                 None if domain.is_some() => identity::machine(&resource, env("AZURE_CLIENT_ID")),
                 None => {
                     Err(Error::new(ErrorKind::PermissionDenied, "there are no Azure credentials; give client-secret"))

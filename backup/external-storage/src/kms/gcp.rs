@@ -58,7 +58,9 @@ impl Gcp {
     fn call(&self, action: &str, field: &str, data: &[u8]) -> Result<Value, KmsError> {
         let grant = match self.credential_path.as_str() {
             "" => credentials::of_process(&self.endpoint, &process_env),
-            path => read_file("the Google credentials", path).and_then(|text| credentials::parse(&text)),
+            path => {
+                read_file("the Google credentials", path).and_then(|text| credentials::parse_own(&text, &self.endpoint))
+            }
         };
         let url = join(&self.endpoint, format!("v1/{}:{action}", self.key_id).split('/'));
         let body = json!({ field: BASE64.encode(data), format!("{field}Crc32c"): crc32c::crc32c(data).to_string() });

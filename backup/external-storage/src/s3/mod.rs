@@ -129,11 +129,12 @@ pub(crate) fn complete_endpoint(s3: &mut S3, env: Env<'_>) -> Result<()> {
 
 /// Fills in what `s3` lacks from the environment and the profile, and checks the result.
 fn complete(s3: &mut S3) -> Result<()> {
+    let has_keys = !s3.access_key.is_empty();
     complete_from_env(s3, &process_env);
     validate(s3)?;
     if settings::uses_profile(s3, &process_env) {
         profile::complete(s3, &process_env)?;
         validate(s3)?;
     }
-    Ok(())
+    if has_keys { Ok(()) } else { settings::check_recipient(s3, &process_env) }
 }

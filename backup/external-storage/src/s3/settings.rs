@@ -5,8 +5,9 @@ use proto::backup::S3;
 use url::{Host, Url};
 
 use crate::cloud::http::Connector;
+use crate::cloud::recipients;
 use crate::cloud::retry::WHILE_BUSY;
-use crate::cloud::settings::{Env, check, is_label, server_url};
+use crate::cloud::settings::{Env, check, is_label, is_under, server_url};
 use crate::{Error, ErrorKind, Result};
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -120,8 +121,33 @@ pub(super) fn role_endpoint(s3: &S3, env: Env<'_>) -> Result<Url> {
 
 /// Returns whether the credentials come from a profile. The default one gives way to the role of a pod or container.
 pub(super) fn uses_profile(s3: &S3, env: Env<'_>) -> bool {
-    let has_role = ROLE_VARIABLES.iter().any(|names| names.iter().all(|name| env(name).is_some()));
-    s3.access_key.is_empty() && (!s3.profile.is_empty() || !has_role)
+    s3.access_key.is_empty() && (!s3.profile.is_empty() || !has_role(env))
+}
+
+fn has_role(env: Env<'_>) -> bool {
+    ROLE_VARIABLES.iter().any(|names| names.iter().all(|name| env(name).is_some()))
+}
+
+/// Fails if completed settings would send a session token of this process to a server that may not receive it. A
+/// lasting key is never sent, and its signatures are valid only for the server that gets them.
+pub(super) fn check_recipient(s3: &S3, env: Env<'_>) -> Result<()> {
+    if s3.endpoint.is_empty() {
+        return Ok(());
+    }
+    let server = server_url("the S3 endpoint", &s3.endpoint)?;
+    let has_token = if s3.access_key.is_empty() {
+        has_role(env) || is_aws(&server)
+    } else {
+        !s3.session_token.is_empty() || (!s3.role_arn.is_empty() && (env(STS_VARIABLE).is_some() || is_aws(&server)))
+    };
+    // Customers of AWS get names under its domain too, for their machines, balancers and gateways.
+    let labels = Vec::from_iter(server.domain().unwrap_or_default().split('.'));
+    let is_service = labels.iter().any(|label| matches!(label.split('-').next(), Some("s3" | "kms")))
+        && !labels.iter().any(|label| matches!(*label, "elb" | "execute-api") || label.starts_with("compute"));
+    let is_provider = is_service && is_under(&server, &[".amazonaws.com", ".amazonaws.com.cn"]);
+    let of_env = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", STS_VARIABLE].into_iter().filter_map(env);
+    let mut named = of_env.chain(super::profile::endpoint(s3, env).ok()).flat_map(|url| Url::parse(&url));
+    recipients::check(&server, !has_token || is_provider || named.any(|url| url.origin() == server.origin()))
 }
 
 fn is_aws(endpoint: &Url) -> bool {

@@ -92,6 +92,7 @@ impl Connection<'_> {
     /// Reads the body, and charges it to the core's memory quota.
     async fn read_request(&self, request: Request<Incoming>) -> Result<(HttpRequest, BodyCharge), Rejection> {
         let (head, mut incoming) = request.into_parts();
+        super::browser::check(&head, &self.core.config)?;
         let mut body = BodyBuffer::new(self.core, incoming.size_hint().exact())?;
         while let Some(frame) = incoming.frame().await {
             let frame = frame.map_err(|_| self.rejection.get().unwrap_or(Rejection::MALFORMED_BODY))?;
