@@ -240,7 +240,7 @@ impl Sizing {
         server.connection_outbound_bytes = server.connection_outbound_bytes.min(server.core_outbound_bytes / 2);
         server.connection_window_bytes = server.connection_window_bytes.min((server.core_window_bytes / 16) as u32);
         server.stream_window_bytes = server.stream_window_bytes.min(server.connection_window_bytes / 2);
-        // A single message may exceed the limits above: a Raft message holds one full entry and a batch of others.
+        // A single message may exceed the limits above, so that the largest write fits. Raft streams have their own limit.
         let message_bytes = (self.budget.total_bytes / 4).max(shard.entry_max_bytes + 4 * MIB);
         server.message_bytes_max = server.message_bytes_max.min(message_bytes as usize);
         self.budget.parts.extend(parts(shard, service, server).map(|(part, bytes)| (part, cores * bytes)));

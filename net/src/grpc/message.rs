@@ -52,6 +52,11 @@ impl Deframer {
         Deframer { chunk: Bytes::new(), prefix: [0; PREFIX_BYTES], prefix_len: 0, body: Vec::new(), message_bytes_max }
     }
 
+    /// Accepts messages of at least `bytes` from now on.
+    pub fn raise_limit(&mut self, bytes: usize) {
+        self.message_bytes_max = self.message_bytes_max.max(bytes);
+    }
+
     /// Supplies the next chunk. Call it only after [`Deframer::next_message`] has returned `None`.
     pub fn feed(&mut self, chunk: Bytes) {
         assert!(self.chunk.is_empty(), "the previous chunk was not consumed");

@@ -137,6 +137,10 @@ impl RawInbound for CheckedInbound {
     fn partial_bytes(&self) -> usize {
         self.inbound.partial_bytes()
     }
+
+    fn accept_large_messages(&mut self, bytes: usize) {
+        self.inbound.accept_large_messages(bytes);
+    }
 }
 
 #[cfg(test)]

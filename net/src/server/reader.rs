@@ -303,4 +303,8 @@ impl RawInbound for Reader {
     fn exempt_small_messages(&mut self, bytes: usize) {
         self.exempt_bytes = bytes;
     }
+
+    fn accept_large_messages(&mut self, bytes: usize) {
+        self.deframer.raise_limit(bytes);
+    }
 }

@@ -23,6 +23,9 @@ pub trait RawInbound {
     /// Makes a server keep reading messages below this size while its memory quota for requests is exhausted. Raft
     /// streams use it, so that small Raft messages still arrive under overload.
     fn exempt_small_messages(&mut self, _bytes: usize) {}
+
+    /// Makes a server accept uncompressed messages up to this size, even if its own limit is lower.
+    fn accept_large_messages(&mut self, _bytes: usize) {}
 }
 
 /// The untyped sending half of a call.

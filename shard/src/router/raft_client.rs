@@ -142,6 +142,10 @@ impl RaftConnection {
 }
 
 impl RaftClient {
+    /// The largest batch that any store sends: the largest possible entry, and a batch of others. A receiver must read it
+    /// whatever its own settings are, because a leader has accepted the entry, and its region stops without it.
+    pub const BATCH_BYTES_MAX: usize = raftlog::ENTRY_BYTES_MAX + 4 * DATA_BATCH_BYTES;
+
     /// Creates a client for the stores of `cluster`.
     pub fn new(
         cluster: ClusterId,
