@@ -36,6 +36,7 @@ mod socket;
 mod tls;
 
 pub use acceptor::{Acceptor, ConnectionCounter, PlacedConnection, Target};
+pub use auth::Mode as AuthorizationMode;
 pub use channel::{Channel, Transport};
 pub use config::{ChannelConfig, ServerConfig, USER_AGENT_KEY};
 pub use exposition::encode_metrics;

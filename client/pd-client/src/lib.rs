@@ -10,6 +10,7 @@ mod cores;
 mod differences;
 mod error;
 mod etcd;
+mod facts;
 mod gc_keys;
 mod heartbeat;
 mod log_task;
@@ -29,6 +30,10 @@ pub use client::PdClient;
 pub use conditions::Conditions;
 pub use differences::{Difference, ReplicaHash};
 pub use error::PdClientError;
+pub use facts::{
+    AbsentKeys, Applicant, AuthorizationMode, ClusterFacts, DataFormat, Fact, FactConflict, FactsRecord, Inheritance,
+    MemberFacts, Past, ServerNames,
+};
 pub use gc_keys::{GcKey, GcKeyKind};
 pub use heartbeat::PdEvent;
 pub use log_task::{LogReport, LogTask};

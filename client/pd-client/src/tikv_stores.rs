@@ -58,7 +58,7 @@ pub async fn resolves_timestamps(store: &Store, tls: Option<&net::Tls>) -> Resul
     Ok(config["resolved-ts"]["enable"] != false)
 }
 
-async fn page(store: &Store, tls: Option<&net::Tls>, path: &str) -> Result<Bytes, String> {
+pub(crate) async fn page(store: &Store, tls: Option<&net::Tls>, path: &str) -> Result<Bytes, String> {
     let address = match (store.status_address.parse::<SocketAddr>(), store.address.rsplit_once(':')) {
         // TiKV advertises its listen address by default, which would reach this machine instead.
         (Ok(status), Some((host, _)))

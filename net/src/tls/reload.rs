@@ -159,6 +159,14 @@ impl Tls {
         lock(&self.0.identity).get_or_insert_default().nodes = nodes.to_vec();
     }
 
+    /// Checks the certificate's name against those of the nodes.
+    ///
+    /// # Errors
+    /// See [`TlsConfig::check_node`].
+    pub fn check_node(&self, nodes: &[String]) -> Result<(), TlsError> {
+        self.0.config.check_node(nodes)
+    }
+
     /// Adds the addresses or URLs that a server advertises, and logs its [warnings](Self::warnings).
     pub fn advertise(&self, addresses: &[&str]) {
         let hosts = addresses.iter().map(|address| host_of(address).to_owned());

@@ -61,6 +61,9 @@ impl Rights {
             etcd_read.extend(["/basalt/upgrade", "/basalt/mirror/record"].map(of_key));
             etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
         }
+        if roles.has_any(Roles::MONITOR) || roles.has_any(Roles::BACKUP) {
+            etcd_read.push(of_prefix("/basalt/facts/"));
+        }
         if [Roles::GC, Roles::CDC, Roles::BACKUP].into_iter().any(|role| roles.has_any(role)) {
             etcd_read.push(of_prefix("/basalt/restore/period/"));
         }

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Values of `security.authorization.mode`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Values of `security.authorization.mode`, weakest first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// Every client with a valid certificate may do everything.
@@ -13,6 +13,12 @@ pub enum Mode {
     Log,
     /// Calls that the policy denies are logged and refused.
     Enforce,
+}
+
+impl std::fmt::Display for Mode {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The keys under `security.authorization`.

@@ -1,7 +1,7 @@
 //! The handle to a directory's data keys, which all threads of a process share.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
@@ -33,6 +33,8 @@ pub struct Encryption(pub(crate) Option<Arc<Shared>>);
 
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
+    /// See [`Encryption::require`].
+    is_required: AtomicBool,
     /// A reader of a replaced state holds its keys, which can only delay their removal.
     state: ArcSwap<State>,
     /// Serializes rotations and removals.
@@ -52,6 +54,19 @@ pub(crate) struct State {
 }
 
 impl Shared {
+    fn new(settings: Settings, state: State) -> Arc<Shared> {
+        let state = ArcSwap::from_pointee(state);
+        Arc::new(Shared { settings, is_required: AtomicBool::new(false), state, changing: Default::default() })
+    }
+
+    /// Returns the method for new data.
+    pub(crate) fn method(&self) -> Method {
+        if self.settings.method != Method::Plaintext || !self.is_required.load(Ordering::Relaxed) {
+            return self.settings.method;
+        }
+        self.state().keys.last().map_or(Method::Aes256Ctr, |key| key.info.method)
+    }
+
     pub(crate) fn state(&self) -> Guard<Arc<State>> {
         self.state.load()
     }
@@ -64,7 +79,7 @@ impl Shared {
 impl Encryption {
     /// Returns a handle without keys.
     pub fn new(settings: Settings) -> Encryption {
-        Encryption(Some(Arc::new(Shared { settings, state: ArcSwap::default(), changing: Default::default() })))
+        Encryption(Some(Shared::new(settings, State::default())))
     }
 
     /// Returns a handle that has these keys, and encrypts with a new one that is never stored. It suits data that ends
@@ -82,16 +97,23 @@ impl Encryption {
         // Each handle has its own holds.
         let copies = state.keys.iter().filter_map(|key| DataKey::new(key.info, key.secret.clone()));
         state.keys = copies.chain(DataKey::generate(method)).collect();
-        Encryption(Some(Arc::new(Shared {
-            settings,
-            state: ArcSwap::from_pointee(state),
-            changing: Default::default(),
-        })))
+        Encryption(Some(Shared::new(settings, state)))
     }
 
-    /// Returns the configured method.
+    /// Returns whether a master key is configured.
+    pub fn has_master_key(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Makes a handle with a master key encrypt, even if its settings have no method. It then keeps the method of its
+    /// last data key, or else takes AES-256. Call it before [`activate`](Self::activate).
+    pub fn require(&self) {
+        self.0.iter().for_each(|shared| shared.is_required.store(true, Ordering::Relaxed));
+    }
+
+    /// Returns the method for new data.
     pub fn method(&self) -> Method {
-        self.0.as_ref().map_or(Method::Plaintext, |shared| shared.settings.method)
+        self.0.as_ref().map_or(Method::Plaintext, |shared| shared.method())
     }
 
     /// Returns whether the directory may hold encrypted data.
@@ -131,7 +153,7 @@ impl Encryption {
 
     /// Returns an unused keystream, or `None` if new data is plain text.
     pub(crate) fn new_keystream(&self) -> Option<Keystream> {
-        let shared = self.0.as_ref().filter(|shared| shared.settings.method != Method::Plaintext)?;
+        let shared = self.0.as_ref().filter(|shared| shared.method() != Method::Plaintext)?;
         let key = shared.state().keys.last().cloned();
         key.map(Keystream::with_new_iv)
     }

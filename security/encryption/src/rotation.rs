@@ -86,7 +86,7 @@ impl Encryption {
     /// The master key is unusable, or the files cannot be written. No data is lost.
     pub async fn activate(&self, dir: &Path) -> Result<(), KeyError> {
         let Some(shared) = &self.0 else { return Ok(()) };
-        let (method, state) = (shared.settings.method, State::clone(&shared.state()));
+        let (method, state) = (shared.method(), State::clone(&shared.state()));
         let last_method = state.keys.last().map(|key| key.info.method);
         let is_retired = state.keys.last().is_some_and(|key| state.retired.contains(&key.info.id));
         if !state.retired.is_empty() {
@@ -131,7 +131,7 @@ impl Encryption {
 
     async fn rotate(&self, dir: &Path) {
         let Some(shared) = self.0.as_ref().filter(|_| self.is_enabled()) else { return };
-        let (method, period) = (shared.settings.method, shared.settings.rotation_period);
+        let (method, period) = (shared.method(), shared.settings.rotation_period);
         loop {
             let created_at_s = shared.state().keys.last().map_or(0, |key| key.info.created_at_s);
             // A key from the future must not outlive a correction of the clock.
