@@ -115,7 +115,7 @@ MODULE_ORDER = {
     "log_backup metering mirror",
     "server": "config error log_place ident state_file node inventory encryption reserve_files log_dir coordinator "
     "disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey settings status "
-    "control lock_search lock_resolver dispatch shutdown readiness startup core_main",
+    "control lock_search lock_resolver dispatch shutdown readiness lost_entries startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }

@@ -29,6 +29,9 @@ impl EngineSource for RocksSource {
     fn generation(&self, _shard: ShardId, dir: &Path) -> std::io::Result<u64> {
         engine::rocks::manifest_number(dir)
     }
+    fn progress(&self, _shard: ShardId, dir: &Path, generation: u64, known: Option<u64>) -> std::io::Result<u64> {
+        engine::rocks::manifest_bytes(dir, generation, known)
+    }
     fn disk_budget(&self) -> Arc<DiskBudget> {
         self.options.disk_budget.clone()
     }

@@ -24,7 +24,7 @@ use crate::io::{Effect, Input, RejectReason, Role, RoleKind};
 use crate::log_view::LogView;
 use crate::proposals::Proposals;
 use crate::send_order::PendingPersists;
-use crate::validate::{self, Bounds, MessageError};
+use crate::validate::{self, Bounds};
 use base::hash;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
@@ -68,8 +68,6 @@ pub struct Peer {
     applying_bytes: usize,
     /// The last index emitted in an `Apply`.
     last_applying_index: u64,
-    /// Whether the peer has logged that it lost entries which it had acknowledged.
-    loss_reported: bool,
     /// The number of ReadIndex requests received from other peers while leader.
     read_index_seq: u64,
     /// Whether another peer sent a ReadIndex request in this term.
@@ -107,7 +105,6 @@ impl Peer {
             applying: VecDeque::new(),
             applying_bytes: 0,
             last_applying_index: init.applied.index,
-            loss_reported: false,
             read_index_seq: 0,
             has_follower_reads: false,
             sent_commit: 0,
@@ -249,7 +246,8 @@ impl Peer {
     fn step(&mut self, mut message: Message) {
         let bounds = Bounds { id: self.peer.id, last_index: self.node.raft.raft_log.last_index() };
         if let Err(error) = validate::check(&message, bounds) {
-            return self.on_invalid_message(&message, error);
+            let (region, peer, from) = (self.region.id, self.peer.id, message.from);
+            return tracing::debug!(region, peer, from, %error, "dropped an invalid Raft message");
         }
         match message.msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
@@ -290,22 +288,6 @@ impl Peer {
             context.put_u64(self.read_index_seq);
             entry.data = context.freeze();
         }
-    }
-
-    /// Logs a dropped message. Only data loss is logged as an error, and only once, so that a sender cannot flood the
-    /// log.
-    fn on_invalid_message(&mut self, message: &Message, error: MessageError) {
-        let (region, peer, from) = (self.region.id, self.peer.id, message.from);
-        if error == MessageError::LogLost && !self.loss_reported {
-            self.loss_reported = true;
-            assert!(
-                !self.config.panic_on_log_loss,
-                "region {region}: peer {peer} lost entries up to {} that it had acknowledged to leader {from}",
-                message.commit
-            );
-            tracing::error!(region, peer, from, "peer lost committed entries that it had acknowledged");
-        }
-        tracing::debug!(region, peer, from, %error, "dropped an invalid Raft message");
     }
 
     fn propose(&mut self, id: u64, entry: Entry) {

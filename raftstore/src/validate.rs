@@ -20,8 +20,7 @@ pub(crate) enum MessageError {
     /// The message type is valid, but must not be stepped directly.
     #[error("message type is not accepted from the network")]
     UnexpectedType,
-    /// The leader commits entries that this peer acknowledged and then lost. The peer stays behind until it is
-    /// replaced.
+    /// The leader commits entries that this peer acknowledged and then lost. The shard looks for that beforehand.
     #[error("commit index is beyond the last log index")]
     LogLost,
 }

@@ -87,6 +87,7 @@ pub(crate) fn handle(coordinator: &Rc<Coordinator>, message: CoordinatorMessage)
         }
         CoordinatorMessage::Colocate { source, target, version } => colocate(coordinator, source, target, version),
         CoordinatorMessage::LeaderMissing { shard, peer } => check_stale_peer(coordinator, shard, *peer),
+        CoordinatorMessage::LogLost => coordinator.regions.log_lost.notify(),
         CoordinatorMessage::MergedRemotely { shard, region, peer, target } => {
             let coordinator = coordinator.clone();
             executor::spawn_local(Class::Background, async move {

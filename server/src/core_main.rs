@@ -225,7 +225,23 @@ async fn open_shard(
         configured => base::hash::fold(configured, u64::from(shard.0)),
     };
     let store = ident.store_id.into();
-    let opened = shard::open(shard, store, engine, &log_dir, &snap_dir, config, log_config, environment, seed).await?;
+    let may_rebuild = Box::pin(async {
+        let (question, response) = reply();
+        node.to_coordinator.send(FromCore::CorruptLog(question)).await.is_ok() && response.wait().await == Some(true)
+    });
+    let opened = shard::open_or_rebuild(
+        shard,
+        store,
+        engine,
+        &log_dir,
+        &snap_dir,
+        config,
+        log_config,
+        environment,
+        seed,
+        may_rebuild,
+    )
+    .await?;
     if shard.0 >= ident.shards && !(opened.claims.is_empty() && opened.lost.is_empty()) {
         return Err(NodeError::Uncounted { dir });
     }

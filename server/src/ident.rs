@@ -51,6 +51,9 @@ pub struct NodeIdent {
     /// Whether the directory after that of the last shard belongs to a drained shard, and is being deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removing: bool,
+    /// Whether the node has lost entries that it had acknowledged, and some peers may still lack them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lost_entries: bool,
     /// With format 5: the log directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) logs: Option<LogPlace>,
@@ -75,6 +78,9 @@ pub struct NodeIdent {
 pub(crate) struct ShardMark {
     /// See [`EngineSource::generation`](crate::EngineSource::generation).
     pub(crate) engine: u64,
+    /// See [`EngineSource::progress`](crate::EngineSource::progress). Releases up to 0.4.0 drop the field.
+    #[serde(default)]
+    pub(crate) manifest: u64,
     /// See [`LogConfig::mark`].
     pub(crate) log: u64,
 }
@@ -254,7 +260,7 @@ impl NodeIdent {
 
     /// Returns the mark of a counted shard. If an earlier release has recorded none, the shard only has to exist.
     pub(crate) fn mark(&self, shard: ShardId) -> ShardMark {
-        self.marks.get(shard.0 as usize).copied().unwrap_or(ShardMark { engine: 1, log: 1 })
+        self.marks.get(shard.0 as usize).copied().unwrap_or(ShardMark { engine: 1, manifest: 0, log: 1 })
     }
 
     /// Returns the configuration with which a tool opens the log of `shard`.
@@ -407,7 +413,10 @@ mod tests {
             "marks":[{"engine":5,"log":9}]}"#;
         let stored = NodeIdent::parse(text.as_bytes()).expect("valid");
         assert_eq!((stored.level(), stored.is_encrypted()), (Level::V0_4, true));
-        assert_eq!(stored.mark(ShardId(0)), ShardMark { engine: 5, log: 9 });
+        assert_eq!(stored.mark(ShardId(0)), ShardMark { engine: 5, manifest: 0, log: 9 });
+        let later = text.replace(r#"9}]"#, r#"9,"manifest":700}],"lost_entries":true"#);
+        let later = NodeIdent::parse(later.as_bytes()).expect("valid");
+        assert_eq!((later.mark(ShardId(0)).manifest, later.lost_entries, stored.lost_entries), (700, true, false));
         assert_matches!(NodeIdent::parse(text.replace(":3", ":99").as_bytes()), Err(IdentError::Newer(_)));
     }
 

@@ -22,17 +22,20 @@ use shard::InjectedBug;
 use crate::ident::ShardMark;
 use crate::{EngineSource, Node, NodeError, NodeIdent, shard_dir};
 
-/// How often changed marks are saved. After a crash, they reveal no loss of the log blocks of this last period.
+/// How often changed marks are saved. After a crash, they reveal no loss of the writes of this last period.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a stop waits for a stalled disk to save them.
 const STOP_WAIT: Duration = Duration::from_secs(1);
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
 
+/// An engine's generation, and its progress in that.
+type EngineMark = (u64, u64);
+
 /// The shards of this start, and their current marks.
 #[derive(Clone)]
 pub(crate) struct Inventory {
     /// Empty until the shards are open.
-    engines: Vec<u64>,
+    engines: Vec<EngineMark>,
     /// The logs raise these.
     logs: Vec<Arc<AtomicU64>>,
 }
@@ -46,6 +49,9 @@ impl Inventory {
             None => check_unused(data_dir, &node.source).await.map(|()| Vec::new())?,
             Some(ident) if node.config.shard.is_injected(InjectedBug::LostShardTakenAsNew) => {
                 vec![ShardMark::default(); ident.shards as usize]
+            }
+            Some(ident) if node.config.shard.is_injected(InjectedBug::OlderEngineAccepted) => {
+                (0..ident.shards).map(|shard| ident.mark(ShardId(shard))).collect()
             }
             Some(ident) => check_shards(data_dir, ident, &node.source).await?,
         };
@@ -69,7 +75,7 @@ impl Inventory {
     pub(crate) async fn commit(&mut self, node: &Node, ident: &mut NodeIdent) -> Result<(), NodeError> {
         let count = self.logs.len() as u32;
         for shard in (0..count).map(ShardId) {
-            self.engines.push(generation(&node.config.data_dir, shard, &node.source).await?);
+            self.engines.push(engine_mark(&node.config.data_dir, shard, &node.source, None).await?);
         }
         if count == ident.shards {
             // A full disk must not prevent this start.
@@ -90,10 +96,11 @@ impl Inventory {
     }
 
     /// Saves the marks whenever they have changed, until it is cancelled.
-    pub(crate) async fn keep_saved(self, node: Arc<Node>) {
+    pub(crate) async fn keep_saved(mut self, node: Arc<Node>) {
         let mut saved = Vec::new();
         loop {
             executor::sleep(SAVE_INTERVAL).await;
+            self.follow_engines(&node).await;
             let marks = self.marks();
             if marks != saved && self.save(&node).await {
                 saved = marks;
@@ -102,13 +109,27 @@ impl Inventory {
     }
 
     /// Saves the marks of a node that is stopping.
-    pub(crate) async fn close(&self, node: &Node) {
-        let _ = executor::timeout(STOP_WAIT, self.save(node)).await;
+    pub(crate) async fn close(mut self, node: &Node) {
+        let save = async {
+            self.follow_engines(node).await;
+            self.save(node).await
+        };
+        let _ = executor::timeout(STOP_WAIT, save).await;
+    }
+
+    /// Raises the engines' marks. One that cannot be read, such as that of a removed shard, stays true as it is.
+    async fn follow_engines(&mut self, node: &Node) {
+        for (shard, mark) in (0..).map(ShardId).zip(&mut self.engines) {
+            let found = engine_mark(&node.config.data_dir, shard, &node.source, Some(*mark)).await;
+            *mark = found.unwrap_or_default().max(*mark);
+        }
     }
 
     fn marks(&self) -> Vec<ShardMark> {
         let shards = self.engines.iter().zip(&self.logs);
-        shards.map(|(engine, log)| ShardMark { engine: *engine, log: log.load(Ordering::Relaxed) }).collect()
+        shards
+            .map(|(&(engine, manifest), log)| ShardMark { engine, manifest, log: log.load(Ordering::Relaxed) })
+            .collect()
     }
 
     /// Returns whether it has succeeded. The earlier marks stay true.
@@ -134,9 +155,10 @@ pub(crate) async fn check_shards(
                 return Err(NodeError::Missing { path });
             }
         }
-        match generation(data_dir, shard, source).await? {
-            found if found >= mark.engine => marks.push(mark),
-            0 => return Err(NodeError::Missing { path: dir.join("engine/CURRENT") }),
+        let least = (mark.engine, mark.manifest);
+        match engine_mark(data_dir, shard, source, Some(least)).await? {
+            found if found >= least || mark.engine == 0 => marks.push(mark),
+            (0, _) => return Err(NodeError::Missing { path: dir.join("engine/CURRENT") }),
             _ => return Err(NodeError::Outdated { path: dir.join("engine") }),
         }
     }
@@ -149,7 +171,7 @@ async fn check_unused(data_dir: &Path, source: &Arc<dyn EngineSource>) -> Result
         let (dir, Some(number)) = (data_dir.join(&name), name.strip_prefix("shard-")) else { continue };
         // The log may be elsewhere, and so may the files of an engine.
         let has_engine = async || match number.parse() {
-            Ok(number) => generation(data_dir, ShardId(number), source).await.map(|found| found > 0),
+            Ok(number) => engine_mark(data_dir, ShardId(number), source, None).await.map(|found| found.0 > 0),
             Err(_) => Ok(false),
         };
         if has_shard(&dir, &dir.join("log")).await? || has_engine().await? {
@@ -172,9 +194,21 @@ async fn list(dir: &Path) -> Result<Vec<String>, NodeError> {
     }
 }
 
-async fn generation(data_dir: &Path, shard: ShardId, source: &Arc<dyn EngineSource>) -> Result<u64, NodeError> {
+/// Returns how far the engine of `shard` has durably come. `known` is an earlier result.
+async fn engine_mark(
+    data_dir: &Path,
+    shard: ShardId,
+    source: &Arc<dyn EngineSource>,
+    known: Option<EngineMark>,
+) -> Result<EngineMark, NodeError> {
     let (source, dir) = (source.clone(), shard_dir(data_dir, shard).join("engine"));
-    let read = move || source.generation(shard, &dir).map_err(|source| unreadable(&dir, source));
+    let read = move || {
+        let mark = source.generation(shard, &dir).and_then(|generation| {
+            let known = known.filter(|known| known.0 == generation).map(|known| known.1);
+            Ok((generation, source.progress(shard, &dir, generation, known)?))
+        });
+        mark.map_err(|source| unreadable(&dir, source))
+    };
     executor::blocking(Class::Background, read).await
 }
 

@@ -13,6 +13,7 @@
 //! | `coordinator` | node-wide state on core 0: the region map, merges, the balancer, the deadlock detector |
 //! | `disk_monitor` | watches free disk space |
 //! | `readiness` | decides when a restarted node has caught up |
+//! | `lost_entries` | keeps a node that has lost acknowledged entries from voting, until it has them back |
 //! | `pd` | heartbeats, watermarks, the resolved timestamp |
 //! | `gc` | follows the GC safe point, and advances it in clusters without TiDB |
 //! | `compare` | compares replicas in the background, and rebuilds one that differs |
@@ -44,6 +45,7 @@ mod log_backup;
 mod log_dir;
 mod log_place;
 mod log_repair;
+mod lost_entries;
 mod mirror;
 mod node;
 mod pd;

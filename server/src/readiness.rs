@@ -48,8 +48,8 @@ pub(crate) fn track(coordinator: Rc<Coordinator>, host: Rc<CoreHost>, is_alone: 
     }
 }
 
-/// Returns `None` if a core is closing.
-async fn check_node(coordinator: &Coordinator, host: &CoreHost) -> Option<CatchUp> {
+/// Checks which peers have caught up. Returns `None` if a core is closing.
+pub(crate) async fn check_node(coordinator: &Coordinator, host: &CoreHost) -> Option<CatchUp> {
     // These come from splits that the node has missed. Counting them first covers those that are created meanwhile.
     let lagging = coordinator.regions.uninitialized_count(LEADER_SILENCE);
     let check_core = async |host: Rc<CoreHost>| join_all(host.shards().iter().map(|shard| check_catch_up(shard))).await;

@@ -59,6 +59,8 @@ pub enum ShardEvent {
     ImportStarting(RegionId),
     /// A peer has had no leader for a long time.
     LeaderMissing(PeerView),
+    /// The node has found that it lacks entries which it had acknowledged.
+    LogLost,
     /// A merge needs its source on its target's shard. `version` is the target's at PrepareMerge.
     Colocate { source: RegionId, target: RegionId, version: u64 },
     /// A remote peer reports that `region` has merged into `target`, which is given in its pre-merge state.

@@ -5,6 +5,7 @@ import re
 import urllib.request
 from contextlib import ExitStack
 
+from client.calls import flashback, prepare_flashback
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.servers import Server
@@ -54,6 +55,19 @@ def test_a_halt_and_a_grant_show_everywhere_with_their_remedies(cluster):
     for remedy in re.findall("`basalt ctl (.*)`", ctl.run("scheduler").stderr):
         ctl(*remedy.split())
     wait_for("no finding", lambda: verdicts(pd) == [set()] * 3)
+
+
+def test_a_region_in_a_flashback_is_a_problem_everywhere(start):
+    with start("flashback-health") as cluster:
+        pd, client = cluster.pd_address, cluster.client(b"")
+        Ctl(pd)("config", "set", "max-replicas", "1")
+        version = cluster.timestamps(3)
+        client.ask(prepare_flashback(version, version + 1))
+        wait_for("the finding", lambda: verdicts(pd) == [{"regions-in-flashback"}] * 3)
+        health = Ctl(pd).run("health")
+        assert health.returncode == 1 and "0 of 1 available" in health.stdout
+        client.ask(flashback(version, version + 1, version + 2))
+        wait_for("no finding", lambda: verdicts(pd) == [set()] * 3)
 
 
 def test_a_store_is_down_if_another_responds_at_its_address(tmp_path):

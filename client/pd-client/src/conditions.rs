@@ -17,6 +17,14 @@ pub struct Conditions {
     pub unheard_stores: Vec<u64>,
     /// The number of corrupt SSTs that are not repaired yet.
     pub corrupt_ssts: usize,
+    /// The shards whose Raft logs are corrupt, and wait for an administrator.
+    pub corrupt_logs: Vec<u32>,
+    /// Whether the store has lost entries that it had acknowledged, and is getting them back.
+    pub lost_entries: bool,
+    /// The number of replicas that neither serve nor vote.
+    pub closed_replicas: usize,
+    /// The first of their regions, in ascending order.
+    pub closed_regions: Vec<u64>,
 }
 
 #[derive(Serialize, Deserialize)]

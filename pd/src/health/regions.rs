@@ -21,6 +21,8 @@ pub enum RegionFault {
     Unavailable,
     /// No store that is alive is known to lead it.
     Leaderless,
+    /// A flashback has begun and not finished, so it serves no writes and no current reads.
+    InFlashback,
     /// It has fewer reachable, caught-up voters or peers than it should.
     UnderReplicated,
 }
@@ -38,6 +40,8 @@ pub struct RegionFacts<'a> {
     pub pending_peers: &'a [Peer],
     /// The stores whose replicas differ and are kept. No snapshot lets such a peer catch up.
     pub kept_stores: &'a [u64],
+    /// Whether it is in a flashback.
+    pub is_in_flashback: bool,
     /// The numbers of voters and of peers that the region should have.
     pub wanted: (usize, usize),
 }
@@ -61,6 +65,7 @@ impl RegionFacts<'_> {
                 voters().filter(is_reachable).filter(can_catch_up).count() * 2 <= voters().count()
             }),
             RegionFault::Leaderless => !self.leader.is_some_and(|leader| alive.contains(&leader.store_id)),
+            RegionFault::InFlashback => self.is_in_flashback,
             RegionFault::UnderReplicated => {
                 let healthy = || self.peers.iter().filter(is_reachable).filter(is_current);
                 let voters = healthy().filter(|peer| INCOMING.contains(&peer.role())).count();
@@ -71,7 +76,8 @@ impl RegionFacts<'_> {
 }
 
 impl RegionFault {
-    pub(crate) const ALL: [RegionFault; 3] = [Self::Unavailable, Self::Leaderless, Self::UnderReplicated];
+    pub(crate) const ALL: [RegionFault; 4] =
+        [Self::Unavailable, Self::Leaderless, Self::InFlashback, Self::UnderReplicated];
 
     /// Describes `count` regions with this fault, whose `ids` may be unknown. A single node cannot replicate, so there
     /// a lack of replicas is only a warning.
@@ -79,18 +85,27 @@ impl RegionFault {
         let (kind, text) = match self {
             Self::Unavailable => ("regions-unavailable", "unavailable, without a quorum of live replicas"),
             Self::Leaderless => ("regions-leaderless", "without a leader"),
+            Self::InFlashback => ("regions-in-flashback", "closed for a flashback"),
             Self::UnderReplicated => ("regions-under-replicated", "under-replicated"),
         };
         let mut message = format!("{} {} {text}", counted(count, "region"), if count == 1 { "is" } else { "are" });
         if !ids.is_empty() {
-            let named: Vec<String> = ids.iter().take(NAMED_MAX).map(u64::to_string).collect();
-            message += &format!(": {}{}", named.join(", "), if count > named.len() { ", ..." } else { "" });
+            message += &format!(": {}", list_first(ids, count));
+        }
+        if self == Self::InFlashback {
+            message += "; if its client has ended, run `basalt ctl flashback`";
         }
         if self == Self::UnderReplicated && is_single_node {
             return Finding::warning(kind, ids, message + " (the cluster has only one store)");
         }
         Finding::problem(kind, ids, message)
     }
+}
+
+/// Lists the first `ids` of `count` regions.
+pub(super) fn list_first(ids: &[u64], count: usize) -> String {
+    let named: Vec<String> = ids.iter().take(NAMED_MAX).map(u64::to_string).collect();
+    format!("{}{}", named.join(", "), if count > named.len() { ", ..." } else { "" })
 }
 
 #[cfg(test)]

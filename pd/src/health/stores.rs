@@ -2,6 +2,7 @@
 
 use pd_client::Conditions;
 
+use super::regions::list_first;
 use super::{Finding, counted};
 use crate::byte_size::byte_size;
 
@@ -37,8 +38,13 @@ pub fn check_stores(stores: &[StoreFacts], low_space_ratio: f64) -> Vec<Finding>
         return vec![Finding::problem("no-stores", &[], message)];
     }
     let check = |store: &StoreFacts| match &store.outage {
-        Some(outage) => [Some(store.problem("store-down", outage)), None, None],
-        None => [store.check_links(stores), store.check_ssts(), store.check_heartbeat(low_space_ratio)],
+        Some(outage) => [Some(store.problem("store-down", outage)), None, None, None],
+        None => [
+            store.check_links(stores),
+            store.check_ssts(),
+            store.check_replicas(),
+            store.check_heartbeat(low_space_ratio),
+        ],
     };
     stores.iter().flat_map(check).flatten().collect()
 }
@@ -65,6 +71,31 @@ impl StoreFacts {
         let count = self.conditions.corrupt_ssts;
         let text = format!("has {} to repair from other replicas; check its disk", counted(count, "corrupt SST"));
         (count > 0).then(|| self.problem("store-corrupt", &text))
+    }
+
+    /// Names the worst cause for which replicas neither serve nor vote.
+    fn check_replicas(&self) -> Option<Finding> {
+        let Conditions { corrupt_logs, lost_entries, closed_replicas, closed_regions, .. } = &self.conditions;
+        let mut closed = format!("{} out of service", counted(*closed_replicas, "replica"));
+        if !closed_regions.is_empty() {
+            closed += &format!(" (region {})", list_first(closed_regions, *closed_replicas));
+        }
+        Some(if !corrupt_logs.is_empty() {
+            let shards: Vec<_> = corrupt_logs.iter().map(u32::to_string).collect();
+            let remedy = "stop the node and run `basalt ctl check-log`";
+            let text = format!("has a corrupt Raft log in shard {}, and {closed}; {remedy}", shards.join(", "));
+            self.problem("store-log-corrupt", &text)
+        } else if *lost_entries {
+            let cause = "its files were an older copy, or corrupt";
+            let text =
+                format!("has lost acknowledged data ({cause}), and gets it back from other replicas; it has {closed}");
+            self.problem("store-lost-data", &text)
+        } else if *closed_replicas > 0 {
+            let causes = "a corrupt Raft log or differing data; see the node's log";
+            self.problem("store-replicas-closed", &format!("has {closed}; the cause is {causes}"))
+        } else {
+            return None;
+        })
     }
 
     fn check_heartbeat(&self, low_space_ratio: f64) -> Option<Finding> {

@@ -84,6 +84,11 @@ impl Peer {
         self.node.raft.raft_log.last_index()
     }
 
+    /// Returns the term of the last log entry.
+    pub fn last_term(&self) -> u64 {
+        self.node.raft.raft_log.last_term()
+    }
+
     /// Returns whether the log, including its truncated position, has this term at this index.
     pub fn match_term(&self, position: LogPosition) -> bool {
         self.node.raft.raft_log.match_term(position.index, position.term)

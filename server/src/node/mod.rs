@@ -41,6 +41,11 @@ pub trait EngineSource: Send + Sync + 'static {
     /// Returns 0 if `dir` has no engine, and otherwise a number that never falls. If each open raises it, older copies
     /// are detected. Changes no file, and runs on the blocking pool.
     fn generation(&self, shard: ShardId, dir: &Path) -> std::io::Result<u64>;
+    /// Returns a number that each flush within a `generation` raises, and that no crash lowers. `known` is an earlier
+    /// result for that generation. Runs on the blocking pool.
+    fn progress(&self, _shard: ShardId, _dir: &Path, _generation: u64, _known: Option<u64>) -> std::io::Result<u64> {
+        Ok(0)
+    }
     /// Returns the budget that the engines use, for the other background work of the node. Called once per start.
     fn disk_budget(&self) -> Arc<DiskBudget> {
         Arc::default()
@@ -97,6 +102,8 @@ pub(crate) enum ToCore {
 
 /// A core's progress report to the coordinator during start-up or shutdown.
 pub(crate) enum FromCore {
+    /// A shard that is being opened has a corrupt log. The reply says whether other replicas are to rebuild it.
+    CorruptLog(shard::Reply<bool>),
     Opened {
         claims: Vec<Claim>,
         tombstones: Tombstones,

@@ -36,7 +36,7 @@ use crate::pd::heartbeat::{region_heartbeats, store_heartbeats};
 use crate::pd::{keyspace_bounds, resolved_ts, watermarks};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
 use crate::upgrade::Upgrader;
-use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, disk_monitor, gc, reserve_files, status};
+use crate::{Node, NodeConfig, NodeError, NodeIdent, NodeReady, disk_monitor, gc, lost_entries, reserve_files, status};
 
 /// The pause between attempts to reach PD during start-up.
 const PD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -140,6 +140,7 @@ async fn serve(
     let tasks = [
         executor::spawn_local(Class::Foreground, acceptor(node, &host).run(listener)),
         spawn_background(crate::readiness::track(coordinator.clone(), host.clone(), stores.len() == 1)),
+        spawn_background(lost_entries::watch(node.clone(), coordinator.clone(), host.clone())),
         spawn_background(status::serve(node.clone(), coordinator.clone(), ident.clone(), status_listener)),
         spawn_background(balance::run_migrations(coordinator.clone())),
         spawn_background(upgrader.follow_stores()),
@@ -251,6 +252,8 @@ async fn start_shards(
         snapshot_sst_bytes: node.config.snapshots.sst_bytes,
     });
     crate::node::destroyed::load(node, &shared.resources).await;
+    let loss = &shared.resources.log_loss;
+    lost_entries::resume(&ident, loss);
     gc::switch::load(node, &shared.resources).await;
     // A log backup may be running until PD says otherwise.
     shared.resources.gap_switch.switch_on_at(executor::now());
@@ -265,10 +268,20 @@ async fn start_shards(
     send_to_cores(node, open).await?;
     let mut claims: Vec<Claim> = Vec::new();
     let mut all_tombstones = Tombstones::new();
-    let mut all_lost = Vec::new();
+    let (mut all_lost, mut rebuilds) = (Vec::new(), None);
     let mut shards: BTreeSet<ShardId> = (0..logs.len() as u32).map(ShardId).collect();
     for _ in &node.to_cores {
-        let Some(FromCore::Opened { claims: core_claims, tombstones, corrupt, lost }) = from_cores.recv().await else {
+        let mut report = from_cores.recv().await;
+        while let Some(FromCore::CorruptLog(reply)) = report {
+            let pd = coordinator.pd()?;
+            let decide = async || lost_entries::may_rebuild(node, &pd, ident.store_id, loss).await.map_err(pd_error);
+            if rebuilds.is_none() {
+                rebuilds = Some(retry_while_pd_is_down(decide).await?);
+            }
+            reply.send(rebuilds == Some(true));
+            report = from_cores.recv().await;
+        }
+        let Some(FromCore::Opened { claims: core_claims, tombstones, corrupt, lost }) = report else {
             return Err(NodeError::Stopped);
         };
         claims.extend(core_claims);
@@ -287,6 +300,7 @@ async fn start_shards(
     // A lost peer is known only from a corrupt Raft log. It counts as destroyed until an administrator accepts the data
     // loss, unless it had migrated to another shard.
     let lost = all_lost.into_iter().filter(|(region, _)| region_map.placement(*region).is_none());
+    loss.set_unreadable(lost.clone().map(|(region, _)| region).collect());
     merge_tombstones(&mut all_tombstones, &lost.map(|(region, peer)| (region, Tombstone::of(peer))).collect());
     shared.resources.region_directory.publish(region_map.directory());
     coordinator.regions.init(region_map, all_tombstones);

@@ -1,6 +1,6 @@
 //! Loads the peers and tombstones from the engine's Raft CF.
 
-use base::StoreId;
+use base::{RegionId, StoreId};
 use engine::{Engine, Tier};
 use mvcc::Cf;
 use prost::Message as _;
@@ -8,7 +8,7 @@ use proto::raft_serverpb;
 
 use crate::peer::{ApplyExtra, ApplyHash, PeerMeta};
 use crate::types::{
-    AHEAD_OF_LOG_KEY, PeerExtra, SHARD_STATE_KEY, ShardState, TaskError, Tombstone, Tombstones, merged_away,
+    AHEAD_OF_LOG_KEY, PeerExtra, SHARD_STATE_KEY, ShardState, TaskError, Tombstone, Tombstones, copy_key, merged_away,
     peer_extra_key,
 };
 
@@ -57,6 +57,12 @@ pub(crate) fn load(engine: &Engine, store: StoreId) -> Result<RaftCfContents, Ta
         at = iter.next()?;
     }
     Ok(RaftCfContents { metas, tombstones, last_event, ahead_of: get(AHEAD_OF_LOG_KEY)?.map(u64::decode).transpose()? })
+}
+
+/// Reads the stamp of a migration's copy of `region`. See [`copy_key`].
+pub(crate) fn load_copy_stamp(engine: &Engine, region: RegionId) -> Result<Option<u64>, TaskError> {
+    let stored = engine.snapshot().get(Cf::Raft, &copy_key(region), Tier::Disk)?;
+    Ok(stored.and_then(|bytes| bytes.first_chunk().copied()).map(u64::from_be_bytes))
 }
 
 fn load_meta(

@@ -16,5 +16,5 @@ pub(crate) use admin::{
 pub(crate) use entry::{Outcome, apply_entry, apply_split, check_changes, is_split_or_merge, to_cf};
 pub(crate) use import::{apply_import, check_import, committed_import};
 pub(crate) use injected::{apply_unchecked, maybe_tampered};
-pub(crate) use load::{RaftCfContents, load};
+pub(crate) use load::{RaftCfContents, load, load_copy_stamp};
 pub(crate) use prepared::PreparedWrite;

@@ -38,6 +38,14 @@ use crate::types::{CommittedEntries, InjectedBug, ReadyBatch, RegionError, Shard
 /// Room in a batch for the apply state of a peer.
 const APPLY_STATE_BYTES: usize = 256;
 
+/// What the new peers of a split take from their parent.
+#[derive(Clone, Copy)]
+struct Inherited {
+    resolved_ts: Option<TimeStamp>,
+    corruptions_repaired: u64,
+    has_caught_up: bool,
+}
+
 /// One apply pass: a write batch, and the actions that follow its write.
 pub(crate) struct ApplyPass<'a> {
     shard: &'a Rc<Shard>,
@@ -55,8 +63,8 @@ pub(crate) struct ApplyPass<'a> {
     /// The regions whose apply state must be written with `batch`.
     touched: BTreeSet<RegionId>,
     responses: Vec<(Waiter, Result<WriteResponse, RegionError>)>,
-    /// Each child, with whether its parent is the leader, the parent's resolved ts, and `corruptions_repaired`.
-    children: Vec<(PeerMeta, bool, Option<TimeStamp>, u64)>,
+    /// Each child, with whether its parent is the leader, and what it inherits.
+    children: Vec<(PeerMeta, bool, Inherited)>,
     tapped: Vec<TappedEntry>,
     regions_to_report: Vec<RegionId>,
     /// Consistency checks to start: region, entry index, safe point, expiry and session.
@@ -320,8 +328,12 @@ impl<'a> ApplyPass<'a> {
         put_event(&mut self.batch, event);
         add(&self.shard.ctx.metrics.splits_total, 1);
         self.splits.push((reports, regions, peer.meta.approximate_bytes));
-        let (is_leader, corruptions_repaired) = (peer.is_leader(), peer.repair.corruptions_repaired);
-        self.children.extend(children.into_iter().map(|child| (child, is_leader, resolved_ts, corruptions_repaired)));
+        let inherited = Inherited {
+            resolved_ts,
+            corruptions_repaired: peer.repair.corruptions_repaired,
+            has_caught_up: peer.role.has_caught_up.get(),
+        };
+        self.children.extend(children.into_iter().map(|child| (child, peer.is_leader(), inherited)));
         self.shard.run_state.wake(Background::Maintenance);
     }
 
@@ -380,11 +392,12 @@ impl<'a> ApplyPass<'a> {
             }
         }
         drop(peers);
-        for (child, is_leader, resolved_ts, corruptions_repaired) in self.children.drain(..) {
+        for (child, is_leader, inherited) in self.children.drain(..) {
             let region = child.region_id();
             let mut child = fresh_peer(self.shard, child, self.log);
-            child.inherit_resolved_ts(resolved_ts);
-            child.repair.corruptions_repaired = corruptions_repaired;
+            child.inherit_resolved_ts(inherited.resolved_ts);
+            child.repair.corruptions_repaired = inherited.corruptions_repaired;
+            child.role.has_caught_up.set(inherited.has_caught_up);
             tracing::debug!(%region, is_leader, "peer created by a split");
             if is_leader && !child.raft.is_sole_voter() {
                 retry_campaign(self.shard, &child);

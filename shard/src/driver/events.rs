@@ -60,6 +60,7 @@ fn route_event(host: Rc<CoreHost>, shard: ShardId, event: ShardEvent) {
             CoordinatorMessage::SplitDone { shard, is_leader, regions, bytes }
         }
         ShardEvent::LeaderMissing(peer) => CoordinatorMessage::LeaderMissing { shard, peer: Box::new(peer) },
+        ShardEvent::LogLost => CoordinatorMessage::LogLost,
         ShardEvent::Colocate { source, target, version } => CoordinatorMessage::Colocate { source, target, version },
         ShardEvent::MergedRemotely { region, peer, target } => {
             CoordinatorMessage::MergedRemotely { shard, region, peer, target: Box::new(target) }

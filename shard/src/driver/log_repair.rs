@@ -2,9 +2,9 @@
 //! rest, and reopens the peers.
 //!
 //! A peer whose log has lost durable records stays closed (`Phase::Corrupt`): voting or serving could violate Raft's
-//! guarantees. If it has other replicas, it is removed and added again. The conf change that added them may be among
-//! the lost records, so PD is consulted ([`RepairContext::shared`]). A region with a single replica is rebuilt from the
-//! readable records:
+//! guarantees. If it has other replicas, a snapshot replaces it (`peer::lost_log`). The conf change that added them may be
+//! among the lost records, so PD is consulted ([`RepairContext::shared`]). A region with a single replica is rebuilt from
+//! the readable records:
 //!
 //! - Its entries up to the first lost one are applied, committed or not.
 //! - A split whose entry is lost is redone from its lifecycle record. The missing writes before it stay lost.
@@ -44,7 +44,7 @@ pub struct CorruptionReport {
 /// The facts about other shards and stores that accepting corruption requires.
 #[derive(Clone, Debug, Default)]
 pub struct RepairContext {
-    /// The peers that [`inspect_corruption`] found on the node's other shards.
+    /// The peers that need no tombstone, such as those that [`inspect_corruption`] found on the node's other shards.
     pub elsewhere: PeerSet,
     /// Key ranges with replicas on other stores. Local peers in them stay closed, as they may predate those replicas.
     pub shared: Vec<(Bytes, Bytes)>,

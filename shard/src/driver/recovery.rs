@@ -10,6 +10,7 @@ use raftlog::{LifecycleKind, LogConfig, LogCorruption, RaftLog};
 use raftstore::{InitError, LogPosition, PeerInit};
 
 use crate::context::ShardContext;
+use crate::driver::log_repair::{RepairContext, inspect_corruption};
 use crate::driver::raft_loop::RaftLoop;
 use crate::driver::replay::{Loaded, OpenError, RecoveringPeer, Replay, load_shard, open_failed};
 use crate::gc::worker::GcWorker;
@@ -116,9 +117,51 @@ pub fn open<'a>(
     environment: Environment,
     seed: u64,
 ) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
+    open_or_rebuild(
+        id,
+        store,
+        engine,
+        log_dir,
+        snap_dir,
+        config,
+        log_config,
+        environment,
+        seed,
+        Box::pin(async { false }),
+    )
+}
+
+/// Like [`open`], but awaits `may_rebuild` if the log is corrupt. If that is true, the log is made writable, and its
+/// peers stay closed until snapshots replace them. The node must then have recorded a [`LogLoss`](crate::LogLoss).
+#[allow(clippy::too_many_arguments, reason = "the parts of a shard, passed once")]
+pub fn open_or_rebuild<'a>(
+    id: ShardId,
+    store: StoreId,
+    engine: Engine,
+    log_dir: &'a Path,
+    snap_dir: &'a Path,
+    config: ShardConfig,
+    log_config: LogConfig,
+    environment: Environment,
+    seed: u64,
+    may_rebuild: LocalBoxFuture<'a, bool>,
+) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
     Box::pin(async move {
-        let Loaded { log, mut replay, lifecycle, last_logged, corruption, ahead_of } =
-            load_shard(id, store, &engine, log_dir, snap_dir, log_config, config.injected_bug).await?;
+        let load = || load_shard(id, store, &engine, log_dir, snap_dir, log_config.clone(), config.injected_bug);
+        let mut loaded = load().await?;
+        if let Some(corruption) = loaded.corruption.clone()
+            && may_rebuild.await
+        {
+            let LogCorruption { evidence, peers } = corruption;
+            tracing::error!(shard = id.0, ?evidence, "the Raft log is corrupt, so other replicas rebuild this shard's");
+            base::rare::reached("corrupt log rebuilt");
+            drop(loaded);
+            // No peer gets a tombstone, and none is reopened.
+            let context = RepairContext { elsewhere: peers.into_iter().collect(), shared: vec![Default::default()] };
+            inspect_corruption(id, store, &engine, log_dir, snap_dir, log_config.clone(), Some(&context)).await?;
+            loaded = load().await?;
+        }
+        let Loaded { log, mut replay, lifecycle, last_logged, corruption, ahead_of } = loaded;
         replay.batch_bytes = config.replay_batch_bytes;
         if corruption.is_none() {
             replay.run(lifecycle).await?;

@@ -11,6 +11,7 @@ use std::path::Path;
 use base::{PeerId, RegionId, ShardId, StoreId};
 use bytes::Bytes;
 use engine::{EncodedBatch, Engine, WriteMode, sort_batch};
+use mvcc::Cf;
 use raftlog::{
     EngineState, Lifecycle, LifecycleKind, LogConfig, LogCorruption, LogEffect, RaftLog, Recovered, RecoveredPeer,
 };
@@ -19,7 +20,7 @@ use raftstore::eraftpb::{Entry, HardState};
 
 use crate::apply::{
     Outcome, RaftCfContents, apply_conf_change, apply_entry, apply_flashback, apply_merge, apply_merge_state,
-    apply_split, is_split_or_merge, load, removes_self,
+    apply_split, is_split_or_merge, load, load_copy_stamp, removes_self,
 };
 use crate::driver::overtake::skip_unlogged;
 use crate::peer::{PeerMeta, erase_range, meta_from_record, range_of};
@@ -28,7 +29,7 @@ use crate::snapshot::install::{ingest_files, write_snapshot_pairs};
 use crate::types::range_deletes;
 use crate::types::{
     ApplyingRecord, InjectedBug, MergeRecord, PeerRecord, RemovalRecord, ShardConfig, SplitRecord, Tombstone,
-    Tombstones, decode_entries, merge_tombstones, merged_away, put_event,
+    Tombstones, copy_key, decode_entries, merge_tombstones, merged_away, put_event,
 };
 
 /// Why a shard could not be opened.
@@ -48,6 +49,12 @@ pub enum OpenError {
 
 pub(crate) fn open_failed(shard: ShardId, error: &dyn std::fmt::Display) -> OpenError {
     OpenError::Log { shard, why: error.to_string() }
+}
+
+fn older_engine(shard: ShardId, lacks: &str) -> OpenError {
+    let why =
+        format!("its engine is an older copy: it lacks {lacks}; put back the current files, or replace this store");
+    OpenError::Inconsistent { shard, why }
 }
 
 /// Replay yields to the core's other tasks after this many bytes.
@@ -131,8 +138,7 @@ pub(crate) async fn load_shard<'a>(
     let Recovered { peers: mut logged, lifecycle, last_event: last_logged, corruption, .. } = recovered;
     let last_starts = last_log_starts(&lifecycle);
     if let Some(region) = find_outdated(&state, &logged, &last_starts) {
-        let why = format!("its engine is an older copy: it lacks entries of region {region} that the log has dropped");
-        return Err(OpenError::Inconsistent { shard: id, why });
+        return Err(older_engine(id, &format!("entries of region {region} that the log has dropped")));
     }
     if ahead_of.is_some() && corruption.is_none() {
         skip_unlogged(&log, &metas).map_err(|error| open_failed(id, &error))?;
@@ -277,6 +283,7 @@ impl Replay<'_> {
             }
             LifecycleKind::MigratedIn => {
                 let record: PeerRecord = self.decode(payload)?;
+                self.check_copy(region, record.copy_stamp).await?;
                 self.create_peer(&record, region, peer, number)?;
             }
             LifecycleKind::Created => {
@@ -313,11 +320,34 @@ impl Replay<'_> {
         self.write().await
     }
 
+    /// Checks that the engine has the data of a region that has migrated in, which it flushed with `stamp`.
+    async fn check_copy(&mut self, region: RegionId, stamp: u64) -> Result<(), OpenError> {
+        if stamp == 0 || self.accepts_older_engine() {
+            return Ok(());
+        }
+        let engine = self.engine.clone();
+        let stored = executor::blocking(executor::Class::Background, move || load_copy_stamp(&engine, region)).await;
+        if stored.map_err(|why| self.engine_failed(why.to_string()))? != Some(stamp) {
+            return Err(older_engine(self.shard, &format!("the data of region {region}, which had migrated to it")));
+        }
+        self.batch.delete(Cf::Raft, &copy_key(region));
+        Ok(())
+    }
+
+    /// An administrator who accepts a loss keeps whatever the engine has.
+    fn accepts_older_engine(&self) -> bool {
+        self.discards_unreadable || self.injected_bug == Some(InjectedBug::OlderEngineAccepted)
+    }
+
     /// Replays a merge. The engine was flushed before its record, so it holds both regions up to the merge.
     async fn merge(&mut self, target: RegionId, record: &MergeRecord) -> Result<(), OpenError> {
         self.replay_through(target, record.index.saturating_sub(1), None).await?;
         let source = RegionId(record.source);
         let removed = self.peers.remove(&source).filter(|removed| removed.meta.peer.id == record.source_peer);
+        let is_behind = |removed: &RecoveringPeer| removed.meta.applied_index + 1 < record.commit;
+        if removed.as_ref().is_some_and(is_behind) && !self.accepts_older_engine() {
+            return Err(older_engine(self.shard, &format!("entries of region {source}, which was merged")));
+        }
         let mut tombstone = Tombstone::of(PeerId(record.source_peer));
         let Some(mut peer) = self.peers.remove(&target) else {
             merge_tombstones(&mut self.tombstones, &Tombstones::from([(source, tombstone)]));

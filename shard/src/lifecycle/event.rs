@@ -22,6 +22,7 @@
 //! A destroyed peer leaves a tombstone, so that no peer of that region with the same or a lower id is created again.
 
 use base::{Instant, PeerId, RegionId};
+use mvcc::Cf;
 use proto::metapb;
 use raftlog::{HardState, LifecycleKind, LogEntry};
 use raftstore::LogPosition;
@@ -37,7 +38,7 @@ use crate::raft::{AfterFlush, Flusher, LogWriter};
 use crate::state::{EventReply, LifecycleInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::range_deletes;
 use crate::types::{
-    InjectedBug, PeerRecord, RegionError, ShardFailure, Tombstone, Tombstones, add, busy, decode_entries,
+    InjectedBug, PeerRecord, RegionError, ShardFailure, Tombstone, Tombstones, add, busy, copy_key, decode_entries,
     hard_state_from_record, put_event,
 };
 
@@ -137,6 +138,7 @@ pub(crate) async fn install_migrated(
     let mut batch = shard.ctx.engine.batch();
     meta.put_all(&mut batch);
     range_deletes::put(&mut batch, &peer_record.range_deletes);
+    batch.delete(Cf::Raft, &copy_key(region));
     put_event(&mut batch, event);
     if shard.ctx.config.is_injected(InjectedBug::MigrateWithoutRecord) {
         shard.write_engine(batch, WRITE_PAUSE_MAX).await?;

@@ -12,7 +12,7 @@ use raftlog::LogEntry;
 use crate::gc::safe_point::adopt_gc_horizon;
 use crate::migration::link::difference;
 use crate::state::{EngineRange, LifecycleInput, MigrationInput, PeerInput, Shard};
-use crate::types::{MigrationError, PeerRecord, add, region_of};
+use crate::types::{MigrationError, PeerRecord, add, copy_key, region_of};
 
 /// Reserves and clears the range for `region`.
 pub(crate) async fn prepare(
@@ -79,8 +79,12 @@ pub(crate) async fn install(
     leader_seen_at: Instant,
 ) -> Result<(), MigrationError> {
     adopt_gc_horizon(shard, &mut record).await.map_err(|error| MigrationError::Failed(error.to_string()))?;
+    let (region, mut stamp) = (region_of(&record), EncodedBatch::new());
+    // An earlier attempt may have left its stamp.
+    record.copy_stamp = executor::unix_time().0.max(1);
+    stamp.put(Cf::Raft, &copy_key(region), &record.copy_stamp.to_be_bytes());
+    write(shard, stamp).await?;
     flush(shard).await?;
-    let region = region_of(&record);
     let installed = shard.call(|reply| LifecycleInput::Install { record, tail, leader_seen_at, reply });
     installed.await.map_err(|_| MigrationError::Closing)??;
     shard.incoming_ranges.release(region);

@@ -226,5 +226,6 @@ pub(crate) fn build_peer_record(peer: &PeerState) -> PeerRecord {
         gc_horizon: None,
         gc_horizon_parts: Vec::new(),
         range_deletes: Vec::new(),
+        copy_stamp: 0,
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod hibernation;
 pub(crate) mod import;
 pub(crate) mod lag;
 pub(crate) mod lease;
+pub(crate) mod lost_log;
 pub(crate) mod low_space;
 pub(crate) mod messages;
 pub(crate) mod meta;

@@ -143,7 +143,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         wake(shard, peer);
         return peer.step_permit(&shard.ctx, from, &envelope.extra_ctx);
     }
-    let Ok(message) = Message::decode(envelope.message.clone()) else {
+    let Ok(mut message) = Message::decode(envelope.message.clone()) else {
         tracing::warn!(%region, "failed to decode a Raft message");
         return;
     };
@@ -155,6 +155,9 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
             shard.ctx.transport.send_raft(StoreId(from.store_id), peer.tombstone_message(from));
         }
         return;
+    }
+    if peer.phase == Phase::Corrupt && message.msg_type() == MessageType::MsgHeartbeat {
+        return peer.request_rebuild(&shard.ctx, from);
     }
     // A frozen peer's log is migrating, and a stopped peer has none. A region's only peer ignores all messages: it
     // gets no ticks, so it would never campaign again after a stray message with a higher term.
@@ -210,9 +213,13 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         shard.inbox.push(PeerInput::TransferLeader { region, to: PeerId(from.id) });
         return;
     }
+    if message.msg_type() == MessageType::MsgHeartbeat {
+        peer.check_acknowledged(&shard.ctx, from, &mut message);
+    }
     // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
     let should_step = match message.msg_type() {
         _ if message.term < peer.role.term => true,
+        kind if peer.abstains_from(&shard.ctx, kind, conf_ver) => false,
         MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.

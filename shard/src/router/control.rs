@@ -126,6 +126,8 @@ pub enum CoordinatorMessage {
     RangeChanged { shard: ShardId, region: metapb::Region, bytes: u64 },
     /// A peer has had no leader for a long time. The coordinator checks with PD whether it was removed.
     LeaderMissing { shard: ShardId, peer: Box<PeerView> },
+    /// The node has found that it lacks entries which it had acknowledged.
+    LogLost,
     /// A peer was durably destroyed.
     PeerDestroyed { region: RegionId, tombstone: Tombstone },
 }

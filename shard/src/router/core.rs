@@ -224,9 +224,14 @@ impl CoreHost {
     /// Returns the shard of `region` if it is on this core.
     ///
     /// # Errors
-    /// [`RegionError::RegionNotFound`] if there is no route, [`RegionError::NeedsReroute`] if another core hosts it.
+    /// [`RegionError::RegionNotFound`] if there is no route, or [`RegionError::LogCorrupt`] if that is the reason.
+    /// [`RegionError::NeedsReroute`] if another core hosts it.
     pub fn local(&self, region: RegionId) -> Result<Rc<Shard>, RegionError> {
-        let shard = *self.routes.borrow().get(&region).ok_or(RegionError::RegionNotFound(region))?;
+        let missing = || match self.node.resources.log_loss.unreadable().contains(&region) {
+            true => RegionError::LogCorrupt(region),
+            false => RegionError::RegionNotFound(region),
+        };
+        let shard = *self.routes.borrow().get(&region).ok_or_else(missing)?;
         self.shards.borrow().get(&shard).cloned().ok_or(RegionError::NeedsReroute(region))
     }
 

@@ -7,6 +7,7 @@ pub(crate) mod disk_usage;
 pub(crate) mod gap_switch;
 pub(crate) mod gc_backlog;
 pub(crate) mod log_budget;
+pub(crate) mod log_loss;
 pub(crate) mod mirror_gate;
 pub(crate) mod peer_registry;
 pub(crate) mod region_directory;

@@ -33,6 +33,11 @@ impl PeerRegistry {
         self.lock().entry(region).and_modify(|last| *last = state.max(*last)).or_insert(state);
     }
 
+    /// Returns whether the node has or has had `peer`, or a later one.
+    pub(crate) fn knows(&self, region: RegionId, peer: PeerId) -> bool {
+        self.lock().get(&region).is_some_and(|(last, _)| *last >= peer)
+    }
+
     /// Returns whether the caller may create `peer`. It must then do so.
     pub(crate) fn claim(&self, region: RegionId, peer: PeerId) -> bool {
         let mut peers = self.lock();

@@ -12,6 +12,7 @@ use crate::shared::disk_usage::DiskGauge;
 use crate::shared::gap_switch::GapSwitch;
 use crate::shared::gc_backlog::GcBacklog;
 use crate::shared::log_budget::LogBudget;
+use crate::shared::log_loss::LogLoss;
 use crate::shared::mirror_gate::MirrorGate;
 use crate::shared::peer_registry::PeerRegistry;
 use crate::shared::region_directory::RegionDirectory;
@@ -64,6 +65,8 @@ pub struct NodeResources {
     pub removed_stores: RemovedStores,
     /// The ranges that this store may lack because of `UnsafeDestroyRange`.
     pub destroyed_ranges: DestroyedRanges,
+    /// Whether the node has lost records of its Raft logs.
+    pub log_loss: LogLoss,
     /// Whether all stores are upgraded.
     pub version_gate: VersionGate,
     /// The beacons to and from other stores.
@@ -123,6 +126,7 @@ impl NodeResources {
             region_directory: RegionDirectory::default(),
             removed_stores: RemovedStores::default(),
             destroyed_ranges: DestroyedRanges::default(),
+            log_loss: LogLoss::default(),
             version_gate: VersionGate::default(),
             peers: Arc::default(),
             liveness,

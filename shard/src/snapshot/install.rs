@@ -11,7 +11,7 @@ use executor::Class;
 use mvcc::Cf;
 use prost::Message as _;
 use proto::{metapb, raft_serverpb};
-use raftlog::{LifecycleKind, LogEntry};
+use raftlog::{LifecycleKind, LogEntry, Record};
 use raftstore::LogPosition;
 use raftstore::epoch::epoch_of;
 use raftstore::eraftpb::{Message, MessageType};
@@ -206,7 +206,9 @@ fn may_replace(shard: &Shard, meta: &PeerMeta) -> bool {
     !shard.incoming_ranges.is_reserved_by_other(meta.region_id(), &region.start_key, &region.end_key)
         && peers.get(&meta.region_id()).is_some_and(|current| {
             // A snapshot at the same index may replace corrupt or differing data.
-            let is_bad = shard.repairs.needs_snapshot(current) || current.consistency.is_rebuilding;
+            let is_bad = shard.repairs.needs_snapshot(current)
+                || current.consistency.is_rebuilding
+                || current.phase == Phase::Corrupt;
             current.meta.peer_id() == meta.peer_id()
                 && meta.applied_index + u64::from(is_bad) > current.meta.applied_index
                 && meta.version() >= current.meta.version()
@@ -253,6 +255,15 @@ fn insert_ingested_peer(
     Ok(())
 }
 
+/// Records that a peer whose log was corrupt has a whole one again, which starts at its snapshot.
+async fn clear_corruption_mark(region: RegionId, log: &LogWriter) -> Result<(), ShardFailure> {
+    if let Some(logged) = log.raft_log().peer(region).filter(|logged| logged.is_corrupt) {
+        log.append(Record::CorruptionMark { region, peer: logged.peer, is_corrupt: false })?;
+        log.commit().await?;
+    }
+    Ok(())
+}
+
 /// Installs a snapshot without SSTs: logs the record and `tail`, then writes the data and peer state in one batch.
 async fn ingest_pairs(
     shard: &Shard,
@@ -276,6 +287,7 @@ async fn ingest_pairs(
     let corruptions_repaired = shard.repairs.corruptions_found();
     log.commit_event(applying, batch).await?;
     let region = meta.region_id();
+    clear_corruption_mark(region, log).await?;
     insert_ingested_peer(shard, &peer_record, meta, tail, corruptions_repaired, log)?;
     shard.inbox.push(PeerInput::Activate(region));
     let _ = reply.send(Ok(()));
@@ -391,6 +403,7 @@ pub(crate) async fn ingest_done(
     let event = shard.peers.next_event();
     log.append(lifecycle_record(event, LifecycleKind::Applied, &meta, Vec::new(), &()))?;
     log.commit().await?;
+    clear_corruption_mark(meta.region_id(), log).await?;
     shard.inbox.push(PeerInput::Activate(meta.region_id()));
     let (shard, files) = (shard.clone(), record.files);
     executor::spawn_local(Class::Background, async move {

@@ -6,7 +6,7 @@ use base::RegionId;
 use engine::EngineStats;
 use raftlog::HardState;
 
-use crate::peer::PeerState;
+use crate::peer::{PeerState, Phase};
 use crate::router::core::CoreHost;
 use crate::state::{Check, Shard, check_peers_in_slices};
 use crate::types::{CoreLoad, PeerView, RegionReport, ShardDescription};
@@ -107,4 +107,21 @@ pub fn write_pressure(shard: &Shard) -> u64 {
 /// Returns the number of corrupt SSTs that are not repaired yet.
 pub fn corrupt_files(shard: &Shard) -> usize {
     shard.repairs.files().len()
+}
+
+/// Returns whether the shard's log is corrupt, and waits for an administrator.
+pub fn is_log_corrupt(shard: &Shard) -> bool {
+    shard.run_state.is_log_corrupt()
+}
+
+/// Returns the regions whose local peers neither serve nor vote.
+pub async fn closed_regions(shard: &Shard) -> Vec<RegionId> {
+    let mut closed = Vec::new();
+    let visit = |region, peer: &PeerState| {
+        if matches!(peer.phase, Phase::Corrupt | Phase::Diverged) || (peer.abstains(&shard.ctx) && !peer.can_serve()) {
+            closed.push(region);
+        }
+    };
+    shard.peers.visit_all(visit).await;
+    closed
 }

@@ -29,6 +29,10 @@ pub enum InjectedBug {
     RemovedShardLosesTombstones,
     /// A start creates the missing parts of a shard again.
     LostShardTakenAsNew,
+    /// A peer that has lost acknowledged entries drops the heartbeats that show it, and goes on voting.
+    LostEntriesIgnored,
+    /// A start accepts an engine that lacks what it had flushed.
+    OlderEngineAccepted,
     /// A lease counts from the arrival of the beacon that confirms its promises.
     PromiseStartsAtResponse,
     /// The promise of one follower supports a lease.

@@ -37,8 +37,8 @@ pub(crate) use range_index::RangeIndex;
 pub(crate) use ready::{CommittedEntries, Fetch, ReadyBatch, Unlogged, Unwritten};
 pub(crate) use records::{
     AHEAD_OF_LOG_KEY, ApplyHashRecord, ApplyingRecord, MergeRecord, PeerExtra, PeerRecord, RemovalRecord,
-    SHARD_STATE_KEY, ShardState, SplitRecord, TAIL_BYTES_MAX, apply_state, decode_entries, hard_state_from_record,
-    peer_extra_key, put_event, region_of,
+    SHARD_STATE_KEY, ShardState, SplitRecord, TAIL_BYTES_MAX, apply_state, copy_key, decode_entries,
+    hard_state_from_record, peer_extra_key, put_event, region_of,
 };
 pub(crate) use report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
 pub(crate) use tombstone::{Tombstone, Tombstones, merge_tombstones, merged_away};

@@ -57,6 +57,9 @@ pub struct PeerRecord {
     /// The range deletes that the copied data has undergone.
     #[prost(message, repeated, tag = "15")]
     pub range_deletes: Vec<cdc::RangeDelete>,
+    /// Of a migration: the value that the engine has flushed under the region's copy key after the data; else 0.
+    #[prost(uint64, tag = "16")]
+    pub copy_stamp: u64,
 }
 
 /// The GC horizon of a part of a region that has one safe point.
@@ -172,6 +175,14 @@ pub(crate) const AHEAD_OF_LOG_KEY: &[u8] = &[0x01, 0x06];
 pub(crate) fn peer_extra_key(region: RegionId) -> [u8; 11] {
     let mut key = base::keys::region_state(region);
     key[1] = 0x05;
+    key
+}
+
+/// Returns the key in the Raft CF that holds [`PeerRecord::copy_stamp`] from the end of a migration's copy until its
+/// event. The log cannot redo the copy, so recovery checks that the engine has it.
+pub(crate) fn copy_key(region: RegionId) -> [u8; 11] {
+    let mut key = base::keys::region_state(region);
+    key[1] = 0x08;
     key
 }
 

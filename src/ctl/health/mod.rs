@@ -111,14 +111,14 @@ async fn check(cluster: &Cluster, report: &mut Report) {
         Err(error) => return report.unchecked("the stores and regions", &error),
     };
     if let Err(error) = Box::pin(stores.fetch_conditions(cluster)).await {
-        report.unchecked("the stores' links and SSTs", &error);
+        report.unchecked("the stores' links and replicas", &error);
     }
     stores.add_to(report);
     let differences = Box::pin(differences::check(cluster, report)).await.unwrap_or_else(|error| {
         report.unchecked("the comparisons of replicas", &error);
         Vec::new()
     });
-    match regions::inspect(cluster, &stores.alive(), &differences).await {
+    match regions::inspect(cluster, &stores, &differences).await {
         Ok(regions) => regions.add_to(report, stores.is_single_node()),
         Err(error) => report.unchecked("the regions", &error),
     }

@@ -11,6 +11,7 @@ use proto::metapb::{Peer, PeerRole, Region};
 use proto::pdpb;
 use serde_json::{Value, json};
 
+use super::stores::Stores;
 use super::{Finding, Report};
 use crate::ctl::cluster::Cluster;
 use crate::ctl::output::{Format, items};
@@ -26,7 +27,7 @@ pub(super) struct Regions {
 }
 
 /// Judges each region that PD knows.
-pub(super) async fn inspect(cluster: &Cluster, alive: &BTreeSet<u64>, differences: &[Difference]) -> Result<Regions> {
+pub(super) async fn inspect(cluster: &Cluster, stores: &Stores, differences: &[Difference]) -> Result<Regions> {
     // Only PD knows how many peers the placement rules require, and the age of the heartbeats.
     let ids = |list: Value| BTreeSet::from_iter(items(&list["regions"]).filter_map(|region| region["id"].as_u64()));
     let short = ids(cluster.http(&get("/regions/check/miss-peer", Format::Regions)).await?);
@@ -39,8 +40,8 @@ pub(super) async fn inspect(cluster: &Cluster, alive: &BTreeSet<u64>, difference
         covered = meta.end_key.clone();
         region.leader.take_if(|_| silent.contains(&meta.id));
         let kept = if region.pending_peers.is_empty() { Vec::new() } else { kept_stores(differences, meta) };
-        let fault =
-            fault(&region, &meta.peers, &kept, alive).or(short.contains(&meta.id).then_some(Fault::UnderReplicated));
+        let fault = fault(&region, &meta.peers, &kept, &stores.serving(meta))
+            .or(short.contains(&meta.id).then_some(Fault::UnderReplicated));
         if let Some(fault) = fault {
             regions.faulty.entry(fault).or_default().push(meta.id);
         }
@@ -64,7 +65,9 @@ fn fault(region: &pdpb::Region, peers: &[Peer], kept_stores: &[u64], alive: &BTr
     let is_joining =
         |peer: &&Peer| peer.role() == PeerRole::Learner && pending_peers.iter().any(|other| other.id == peer.id);
     let wanted = (voters, peers.len() - peers.iter().filter(is_joining).count());
-    RegionFacts { peers, leader: *leader, down_peers, pending_peers, kept_stores, wanted }.worst_fault(alive)
+    let is_in_flashback = region.region.as_ref().is_some_and(|meta| meta.is_in_flashback);
+    RegionFacts { peers, leader: *leader, down_peers, pending_peers, kept_stores, is_in_flashback, wanted }
+        .worst_fault(alive)
 }
 
 impl Regions {

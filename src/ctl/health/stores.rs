@@ -6,7 +6,7 @@ use anyhow::Result;
 use pd::health::{StoreFacts, check_stores};
 use pd_client::Conditions;
 use proto::kvrpcpb::GetHealthFeedbackRequest;
-use proto::{pdpb, rpc, tikvpb};
+use proto::{metapb, pdpb, rpc, tikvpb};
 use serde_json::{Value, json};
 
 use super::{PROBE_TIMEOUT, Postings, Report, fetch_postings};
@@ -90,9 +90,18 @@ impl Stores {
         Ok(())
     }
 
-    /// Returns the IDs of the stores that respond and send heartbeats.
-    pub(super) fn alive(&self) -> BTreeSet<u64> {
-        self.stores.iter().filter(|store| store.outage.is_none()).map(|store| store.id).collect()
+    /// Returns the stores that respond and send heartbeats.
+    fn alive(&self) -> impl Iterator<Item = &StoreFacts> {
+        self.stores.iter().filter(|store| store.outage.is_none())
+    }
+
+    /// Returns the IDs of the live stores whose replica of `region` is not closed.
+    pub(super) fn serving(&self, region: &metapb::Region) -> BTreeSet<u64> {
+        let serves = |store: &&StoreFacts| {
+            region.peers.iter().any(|peer| peer.store_id == store.id)
+                && store.conditions.closed_regions.binary_search(&region.id).is_err()
+        };
+        self.alive().filter(serves).map(|store| store.id).collect()
     }
 
     /// Returns whether the cluster has one store and shows no sign of having had more.
@@ -101,7 +110,7 @@ impl Stores {
     }
 
     pub(super) fn add_to(&self, report: &mut Report) {
-        let (total, up) = (self.stores.len(), self.alive().len());
+        let (total, up) = (self.stores.len(), self.alive().count());
         report.section("stores", json!({ "total": total, "up": up }), &format!("{up} of {total} up"));
         report.add(check_stores(&self.stores, self.low_space_ratio));
     }

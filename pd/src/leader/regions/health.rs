@@ -34,7 +34,7 @@ pub(crate) struct RegionHealth {
     /// Regions without a leader that is known, connected and reporting.
     pub(crate) leaderless: u64,
     /// Regions whose worst fault is each of [`RegionFault::ALL`].
-    pub(crate) by_worst_fault: [usize; 3],
+    pub(crate) by_worst_fault: [usize; RegionFault::ALL.len()],
     /// Key ranges without a region.
     pub(crate) holes: usize,
     /// Regions that meet each of [`CHECKS`].
@@ -57,9 +57,10 @@ impl RegionHealth {
             down_peers: &region.down_peers,
             pending_peers: &region.pending_peers,
             kept_stores,
+            is_in_flashback: region.meta.is_in_flashback,
             wanted,
         };
-        let faults @ [unavailable, leaderless, under_replicated] =
+        let faults @ [unavailable, leaderless, _, under_replicated] =
             RegionFault::ALL.map(|fault| facts.has(fault, connected));
         self.checked += 1;
         self.unavailable += u64::from(unavailable);

@@ -31,12 +31,19 @@ pub(crate) struct LocalRegions {
     tombstones: RefCell<Tombstones>,
     /// Peers that receive Raft messages on this node but have no data yet.
     uninitialized: RefCell<UninitializedPeers>,
+    /// A peer has found that it lacks entries which it had acknowledged.
+    pub(crate) log_lost: executor::Notify,
 }
 
 impl LocalRegions {
     pub(super) fn new() -> LocalRegions {
         let (map, _) = RegionMap::from_claims([], Vec::new(), &Tombstones::new());
-        LocalRegions { map: RefCell::new(map), tombstones: RefCell::default(), uninitialized: RefCell::default() }
+        LocalRegions {
+            map: RefCell::new(map),
+            tombstones: RefCell::default(),
+            uninitialized: RefCell::default(),
+            log_lost: executor::Notify::new(),
+        }
     }
 
     /// Takes what the shards have recovered.

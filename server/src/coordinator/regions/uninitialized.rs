@@ -6,7 +6,7 @@ use std::rc::Rc;
 use base::{CoreId, RegionId, StoreId};
 use executor::Class;
 use proto::{metapb, raft_serverpb};
-use shard::{InjectedBug, ShardMessage, UninitializedVote, merged_response, reply};
+use shard::{InjectedBug, ShardMessage, UninitializedVote, admit_for_uninitialized, merged_response, reply};
 
 use super::Coordinator;
 
@@ -40,6 +40,9 @@ pub(crate) fn step_uninitialized(coordinator: &Rc<Coordinator>, message: &raft_s
         !shard.ctx.config.is_injected(InjectedBug::PendingSplitIgnored)
             && coordinator.regions.map().may_split_into(region, &sender_view, &BTreeSet::new())
     };
+    if !admit_for_uninitialized(&shard.ctx, message, awaits_split) {
+        return;
+    }
     let (store, timeout) = (host.node.store, shard.ctx.config.election_timeout());
     let response = coordinator.regions.uninitialized.borrow_mut().respond(message, store, timeout, awaits_split);
     let Some((response, vote)) = response else { return };

@@ -29,6 +29,24 @@ pub fn manifest_number(dir: &Path) -> io::Result<u64> {
     Ok(current.trim_end().strip_prefix("MANIFEST-").and_then(|number| number.parse().ok()).unwrap_or(0))
 }
 
+/// Returns the size of the manifest with this `number`, which every flush extends, or 0 if it is missing. If the size
+/// differs from `known`, it is made durable first, together with the manifest's being the current one.
+///
+/// # Errors
+/// The file cannot be read or synced.
+pub fn manifest_bytes(dir: &Path, number: u64, known: Option<u64>) -> io::Result<u64> {
+    let manifest = match fs::File::open(dir.join(format!("MANIFEST-{number:06}"))) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
+        manifest => manifest?,
+    };
+    let bytes = manifest.metadata()?.len();
+    if known != Some(bytes) {
+        manifest.sync_data()?;
+        fs::File::open(dir)?.sync_all()?;
+    }
+    Ok(bytes)
+}
+
 /// Durably removes each `(cf, level, number)` from the database in `dir`, which must no longer write its manifest.
 pub(super) fn remove_files(dir: &Path, files: &[(Cf, u64, u64)], encryption: &Encryption) -> io::Result<()> {
     let current = fs::read_to_string(dir.join("CURRENT"))?;

@@ -55,7 +55,7 @@ pub use call_counts::{CallCounts, with_call_counts};
 pub(crate) use external::ExternalWriter;
 pub(crate) use file_system::may_copy;
 pub use file_system::{attempt, refused_bytes};
-pub use manifest::manifest_number;
+pub use manifest::{manifest_bytes, manifest_number};
 use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;

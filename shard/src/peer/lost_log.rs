@@ -1,0 +1,87 @@
+//! A peer on a node that has lost entries which it had acknowledged, as one does that starts from an older copy.
+//!
+//! Raft is safe only if every voter remembers what it has acknowledged. Only a leader that is still in office can show
+//! a loss, but the cause concerns all regions. From the first sign, each peer of the node therefore *abstains*: it neither
+//! votes nor wins an election until it has applied a read index of its leader, and so has all committed entries again.
+//!
+//! A leader never sends an entry twice to a follower that has acknowledged it. Such a follower requests a snapshot, which
+//! leaders of all releases send. So does a peer whose log is corrupt.
+
+use base::{PeerId, RegionId};
+use proto::metapb::{Peer, PeerRole};
+use raftstore::eraftpb::{Message, MessageType};
+
+use crate::context::{ShardContext, ShardEvent};
+use crate::peer::state::PeerState;
+use crate::types::InjectedBug;
+
+/// Reports that `leader` has shown `peer` to lack entries which it had acknowledged.
+pub(crate) fn report_loss(ctx: &ShardContext, region: RegionId, peer: PeerId, leader: u64) {
+    if ctx.resources.log_loss.report() {
+        tracing::error!(%region, %peer, leader, "peer lost committed entries that it had acknowledged");
+        ctx.emit(ShardEvent::LogLost);
+    }
+}
+
+/// Fails a test that has taken nothing from this node.
+pub(crate) fn assert_loss_is_expected(ctx: &ShardContext, region: RegionId, heartbeat: &Message) {
+    let Message { to, from, commit, .. } = heartbeat;
+    assert!(
+        !ctx.config.raft.panic_on_log_loss || ctx.resources.log_loss.is_open(),
+        "region {region}: peer {to} lost entries up to {commit} that it had acknowledged to leader {from}"
+    );
+}
+
+impl PeerState {
+    /// Returns whether this peer takes no part in elections.
+    pub(crate) fn abstains(&self, ctx: &ShardContext) -> bool {
+        ctx.resources.log_loss.is_open() && !self.role.has_caught_up.get()
+    }
+
+    /// Returns whether this peer drops a message because it abstains. `conf_ver` is the sender's.
+    ///
+    /// Its own requests for pre-votes still go out, so that it learns of its removal.
+    pub(crate) fn abstains_from(&self, ctx: &ShardContext, kind: MessageType, conf_ver: u64) -> bool {
+        use MessageType::*;
+        // Of two voters, each has all committed entries, and neither is elected without the other.
+        let is_one_of_two = || {
+            let voters = self.meta.region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
+            voters.count() == 2 && conf_ver == self.meta.conf_ver()
+        };
+        matches!(
+            kind,
+            MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse | MsgTimeoutNow
+        ) && self.abstains(ctx)
+            && !is_one_of_two()
+    }
+
+    /// Looks for a loss in a heartbeat, whose commit index is at most what this peer has acknowledged in that term. If
+    /// the peer may lack those entries, it requests a snapshot, and the heartbeat commits nothing.
+    pub(crate) fn check_acknowledged(&mut self, ctx: &ShardContext, leader: Peer, heartbeat: &mut Message) {
+        if heartbeat.commit <= self.raft.committed() || ctx.config.is_injected(InjectedBug::LostEntriesIgnored) {
+            return;
+        }
+        if heartbeat.commit > self.raft.last_index() || heartbeat.term > self.raft.term() {
+            assert_loss_is_expected(ctx, self.meta.region_id(), heartbeat);
+            self.role.has_caught_up.set(false);
+        } else if !self.abstains(ctx) || heartbeat.term <= self.raft.last_term() {
+            return;
+        }
+        // Without an entry of the leader's term, the log may have entries that the leader has since replaced.
+        heartbeat.commit = self.raft.committed();
+        self.hibernation.postpone();
+        self.request_rebuild(ctx, leader);
+    }
+
+    /// Reports that this peer has lost entries, and asks `leader` for a snapshot once a restart would know of that.
+    pub(crate) fn request_rebuild(&mut self, ctx: &ShardContext, leader: Peer) {
+        report_loss(ctx, self.meta.region_id(), self.meta.peer_id(), leader.id);
+        self.replication.contacts.record(&self.meta.region, leader);
+        if ctx.resources.log_loss.is_recorded()
+            && let Some((store, request)) = self.snapshot_request_to(leader.id)
+        {
+            base::rare::reached("snapshot for lost entries");
+            ctx.transport.send_raft(store, request);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+"""A node that has lost acknowledged data neither serves nor votes, is named by `ctl health`, and is rebuilt."""
+
+import json
+import os
+import shutil
+import time
+from contextlib import ExitStack, closing
+
+import pytest
+from client.cluster import Cluster
+from client.ctl import Ctl
+from client.patience import wait_for
+from client.process import stopped
+from client.protos import kv
+from client.replicas import settle
+from client.servers import Server, start_pd
+from test_lost_files import Refused, ready, replace
+from test_migration import put
+from test_start_scripts import free_addresses
+
+CONFIG = """
+basalt.log-segment-size = "512KiB"
+raftstore.pd-heartbeat-tick-interval = "200ms"
+raftstore.pd-store-heartbeat-tick-interval = "1s"
+storage.reserve-space = 0
+"""
+
+
+class Node:
+    """A node that keeps its address across its starts."""
+
+    def __init__(self, stack, data, pd, cores):
+        [address] = free_addresses(1)
+        self.stack, self.data = stack, data
+        self.flags = [f"--pd={pd}", f"--addr={address}", "--status-addr=127.0.0.1:0", f"--cores={cores}", "--no-pin"]
+        self.flags += ["--idle-spin-us=0", f"--data-dir={data}", f"--config={data.parent / 'node.toml'}"]
+        self.start()
+
+    def start(self):
+        self.server = Server(self.stack, self.data.with_suffix(".log"), "serve", *self.flags)
+        self.about = ready(self.server)
+        self.id = self.about["store_id"]
+
+    def copy(self, part="."):
+        """Copies a part of the directory at one moment. Returns a function that puts the copy back."""
+        path, copy = (self.data / part).resolve(), self.data.with_suffix(".copy")
+        with stopped(self.server.process.pid):
+            shutil.copytree(path, copy)
+        return lambda: replace(path, copy)
+
+    def ident(self):
+        return json.loads((self.data / "node.json").read_text())
+
+    def corrupt_log_at(self, value):
+        [path] = (path for path in self.data.glob("shard-*/log/*") if value in path.read_bytes())
+        path.write_bytes(path.read_bytes().replace(value, bytes(len(value))))
+
+
+@pytest.fixture
+def launch(tmp_path):
+    """Starts a cluster. Returns it, and its nodes with the leader of the only region first."""
+    with ExitStack() as stack:
+
+        def launched(count, config="", cores=1):
+            (tmp_path / "node.toml").write_text(CONFIG + config)
+            pd = start_pd(stack, tmp_path).ready()
+            nodes = [Node(stack, tmp_path / f"node-{number}", pd["address"], cores) for number in range(count)]
+            about = {"pd": pd["address"], "pd_pid": pd["pid"], "nodes": [node.about for node in nodes]}
+            cluster = stack.enter_context(closing(Cluster(about)))
+            if count == 3:
+                settle(cluster)
+            leader = cluster.client(b"").store.id
+            return cluster, sorted(nodes, key=lambda node: node.id != leader)
+
+        yield launched
+
+
+def problems(cluster):
+    return {found["kind"]: found for found in json.loads(Ctl(cluster.pd_address).run("health", "--json").stdout)["problems"]}
+
+
+def wait_until_replica_has(cluster, node, key, value):
+    def has_it():
+        region = cluster.place(key).region
+        [peer] = (peer for peer in region.peers if peer.store_id == node.id)
+        client = cluster.client_of(region, peer).using(replica_read=True)
+        return client.ask(kv.RawGetRequest(key=key), wait_for_ready=True).value == value
+
+    wait_for(f"{key} on store {node.id}", has_it)
+
+
+def wait_until_settled(cluster, node):
+    wait_for("the end of the loss", lambda: "lost_entries" not in node.ident() and not problems(cluster))
+
+
+def test_an_older_copy_gets_its_entries_and_its_peers_back(launch):
+    # The leaders outlast the restart, and so know what the node has acknowledged.
+    cluster, (_, damaged, _) = launch(3, 'basalt.election-delay = "5s"')
+    put_back = damaged.copy()
+    cluster.split(b"m", b"m")
+    for key in (b"a", b"z"):
+        put(cluster, {key: b"acknowledged"})
+        wait_until_replica_has(cluster, damaged, key, b"acknowledged")
+    damaged.server.kill()
+    put_back()
+    damaged.start()
+    wait_for("the record of the loss", lambda: damaged.ident().get("lost_entries"))
+    for key in (b"a", b"z"):
+        wait_until_replica_has(cluster, damaged, key, b"acknowledged")
+    wait_until_settled(cluster, damaged)
+
+
+def test_a_node_with_a_recorded_loss_elects_no_leader_that_lacks_a_write(launch):
+    cluster, (leader, damaged, late) = launch(3)
+    put_back = damaged.copy()
+    late.server.kill()
+    put(cluster, {b"key": b"acknowledged"})
+    leader.server.kill()
+    damaged.server.kill()
+    put_back()
+    # As if it had heard from its leader, and had crashed before the snapshot.
+    (damaged.data / "node.json").write_text(json.dumps(damaged.ident() | {"lost_entries": True}))
+    late.start()
+    damaged.start()
+    wait_for("the finding", lambda: "store-lost-data" in problems(cluster))
+    # Several election timeouts.
+    time.sleep(5)
+    found = problems(cluster)
+    assert found["store-lost-data"]["ids"] == [damaged.id] and "regions-unavailable" in found
+    leader.start()
+    wait_until_replica_has(cluster, damaged, b"key", b"acknowledged")
+    wait_until_settled(cluster, damaged)
+
+
+def fill_and_corrupt(cluster, node):
+    """Kills `node`, and corrupts a block of its log that later ones follow. Returns the data."""
+    model = {b"key%02d" % number: os.urandom(100) for number in range(20)}
+    for key, value in model.items():
+        put(cluster, {key: value})
+        wait_until_replica_has(cluster, node, key, value)
+    node.server.kill()
+    node.corrupt_log_at(model[b"key10"])
+    return model
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_other_replicas_rebuild_a_corrupt_log(launch, is_flushed):
+    cluster, (_, damaged, _) = launch(3)
+    if is_flushed:
+        damaged.server.process.terminate()
+        damaged.server.process.wait(60)
+        damaged.start()
+    model = fill_and_corrupt(cluster, damaged)
+    for _ in range(2):
+        damaged.start()
+        for key, value in model.items():
+            wait_until_replica_has(cluster, damaged, key, value)
+        wait_until_settled(cluster, damaged)
+        damaged.server.kill()
+    assert damaged.server.log.read_text().count("the Raft log is corrupt") == 1
+
+
+def test_the_corrupt_log_of_a_sole_node_is_kept_and_named(launch):
+    cluster, [node] = launch(1)
+    fill_and_corrupt(cluster, node)
+    node.start()
+    wait_for("the findings", lambda: problems(cluster).keys() == {"store-log-corrupt", "regions-unavailable"})
+    assert "shard 0" in problems(cluster)["store-log-corrupt"]["message"]
+    assert "corrupt" in cluster.client(b"").ask(kv.RawGetRequest(key=b"key00"), wait_for_ready=True).region_error.message
+
+
+@pytest.mark.parametrize("has_marks", [True, False])
+def test_an_engine_from_before_a_migration_is_refused(launch, has_marks):
+    cluster, [node] = launch(1, cores=2)
+    put(cluster, {b"a": b"kept", b"z": b"kept"})
+    put_back, before = node.copy("shard-001/engine"), node.ident()
+    cluster.split(b"m", b"m")
+    wait_for("a region on each core", lambda: cluster.stores[0].metric("basalt_region_moves_total") == 1)
+    node.server.process.terminate()
+    node.server.process.wait(60)
+    shutil.copytree(node.data / "shard-001/engine", node.data.with_suffix(".current"))
+    put_back()
+    if not has_marks:
+        # As after a crash that came before the marks were saved.
+        (node.data / "node.json").write_text(json.dumps(before))
+    with pytest.raises(Refused, match="engine is an older copy" + (", from" if has_marks else ": it lacks the data")):
+        node.start()
+    replace(node.data / "shard-001/engine", node.data.with_suffix(".current"))
+    node.start()
+    for key in (b"a", b"z"):
+        wait_until_replica_has(cluster, node, key, b"kept")
