@@ -46,7 +46,7 @@ pub enum NodeError {
     /// A part of the data directory is gone. The node's peers would vote without their votes and log entries.
     #[error("{} is missing or empty, but this store has had it; {RESTORE}", path.display())]
     Missing { path: PathBuf },
-    #[error("{} is an older copy, from before the store's last start; {RESTORE}", path.display())]
+    #[error("{} is an older copy, from before writes that the store has made; {RESTORE}", path.display())]
     Outdated { path: PathBuf },
     #[error("{} has regions, but node.json does not count it, so one of them is an older copy; {RESTORE}", dir.display())]
     Uncounted { dir: PathBuf },

@@ -16,16 +16,19 @@ use std::time::Duration;
 
 use base::ShardId;
 use executor::Class;
+use pd_client::PdClient;
 use raftlog::LogConfig;
 use shard::InjectedBug;
 
 use crate::ident::ShardMark;
-use crate::{EngineSource, Node, NodeError, NodeIdent, shard_dir};
+use crate::{EngineSource, Node, NodeError, NodeIdent, posted_marks, shard_dir};
 
 /// How often changed marks are saved. After a crash, they reveal no loss of the writes of this last period.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a stop waits for a stalled disk to save them.
+/// How long a stop waits for a stalled disk to save them, and for PD.
 const STOP_WAIT: Duration = Duration::from_secs(1);
+/// How long PD may delay the next save.
+const POST_WAIT: Duration = Duration::from_secs(2);
 const FULL_DISK_PAUSE: Duration = Duration::from_millis(500);
 
 /// An engine's generation, and its progress in that.
@@ -79,7 +82,7 @@ impl Inventory {
         }
         if count == ident.shards {
             // A full disk must not prevent this start.
-            self.save(node).await;
+            save(node, self.marks()).await;
             return Ok(());
         }
         loop {
@@ -95,24 +98,24 @@ impl Inventory {
         }
     }
 
-    /// Saves the marks whenever they have changed, until it is cancelled.
-    pub(crate) async fn keep_saved(mut self, node: Arc<Node>) {
+    /// Saves and posts the marks whenever they have changed, until it is cancelled. `ident` is that of this start.
+    pub(crate) async fn keep_saved(mut self, node: Arc<Node>, pd: PdClient, ident: NodeIdent) {
         let mut saved = Vec::new();
         loop {
             executor::sleep(SAVE_INTERVAL).await;
             self.follow_engines(&node).await;
             let marks = self.marks();
-            if marks != saved && self.save(&node).await {
+            if marks != saved && save_and_post(&node, &pd, &ident, &marks).await {
                 saved = marks;
             }
         }
     }
 
     /// Saves the marks of a node that is stopping.
-    pub(crate) async fn close(mut self, node: &Node) {
+    pub(crate) async fn close(mut self, node: &Node, pd: &PdClient, ident: &NodeIdent) {
         let save = async {
             self.follow_engines(node).await;
-            self.save(node).await
+            save_and_post(node, pd, ident, &self.marks()).await
         };
         let _ = executor::timeout(STOP_WAIT, save).await;
     }
@@ -131,13 +134,18 @@ impl Inventory {
             .map(|(&(engine, manifest), log)| ShardMark { engine, manifest, log: log.load(Ordering::Relaxed) })
             .collect()
     }
+}
 
-    /// Returns whether it has succeeded. The earlier marks stay true.
-    async fn save(&self, node: &Node) -> bool {
-        let marks = self.marks();
-        let saved = node.ident_file.save(move |ident| ident.marks = marks).await;
-        saved.inspect_err(|error| tracing::warn!(%error, "failed to save the shards' marks; retrying later")).is_ok()
-    }
+/// Returns whether it has succeeded. The earlier marks stay true.
+async fn save(node: &Node, marks: Vec<ShardMark>) -> bool {
+    let saved = node.ident_file.save(move |ident| ident.marks = marks).await;
+    saved.inspect_err(|error| tracing::warn!(%error, "failed to save the shards' marks; retrying later")).is_ok()
+}
+
+/// Returns whether both `node.json` and PD have the `marks` now.
+async fn save_and_post(node: &Node, pd: &PdClient, ident: &NodeIdent, marks: &[ShardMark]) -> bool {
+    save(node, marks.to_vec()).await
+        && matches!(executor::timeout(POST_WAIT, Box::pin(posted_marks::post(pd, ident, marks))).await, Ok(Ok(true)))
 }
 
 /// Checks the counted shards before they are opened: RocksDB would delete the SSTs that an older or a new manifest

@@ -7,7 +7,7 @@
 //! | `config`, `error`, `node` | the node's settings, its start-up errors, and the handle that all cores share |
 //! | `ident` | the store's identity in `node.json` |
 //! | `log_place`, `log_dir` | finds, checks and moves Raft logs that are outside the data directory |
-//! | `inventory` | checks that no shard is missing or outdated |
+//! | `inventory`, `posted_marks` | check that no shard is missing or outdated |
 //! | `upgrade` | raises the level of the data directory and of the version gate |
 //! | `encryption` | loads the data keys, and reports how much is still plain text |
 //! | `coordinator` | node-wide state on core 0: the region map, merges, the balancer, the deadlock detector |
@@ -49,6 +49,7 @@ mod lost_entries;
 mod mirror;
 mod node;
 mod pd;
+mod posted_marks;
 mod readiness;
 mod reserve_files;
 mod settings;

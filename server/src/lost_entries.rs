@@ -16,17 +16,30 @@ use shard::status::LEADER_SILENCE;
 use shard::{CoreHost, LogLoss};
 
 use crate::coordinator::Coordinator;
+use crate::error::pd_error;
 use crate::readiness::check_node;
-use crate::{Node, NodeIdent};
+use crate::{Node, NodeError, NodeIdent, posted_marks};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const PAGE_REGIONS: i32 = 1024;
 
-/// Continues with a loss that an earlier process has recorded. Call it before any peer runs.
+/// Returns whether PD shows the data directory to be an older copy, and records that loss if the disk has space. Call it
+/// before this start is counted.
+pub(crate) async fn check_directory(node: &Node, pd: &PdClient) -> Result<bool, NodeError> {
+    let ident = NodeIdent::load(&node.config.data_dir).await?.filter(|ident| ident.cluster_id == pd.cluster_id());
+    let Some(ident) = ident else { return Ok(false) };
+    let is_outdated = Box::pin(posted_marks::is_outdated(pd, &ident)).await.map_err(pd_error)?;
+    if is_outdated {
+        tracing::error!("the data directory is an older copy, since PD knows of later writes to its Raft logs");
+        record(node).await;
+    }
+    Ok(is_outdated)
+}
+
+/// Continues with a loss that was found before the shards were opened. Call it before any peer runs.
 pub(crate) fn resume(ident: &NodeIdent, loss: &LogLoss) {
     if ident.lost_entries {
         loss.report();
-        loss.set_recorded();
     }
 }
 
@@ -40,9 +53,10 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>, host: R
         tracing::error!(
             "this store has lost data that it had acknowledged; its peers do not vote until they have it back"
         );
-        while !record(&node, loss).await {
+        while !record(&node).await {
             executor::sleep(CHECK_INTERVAL).await;
         }
+        loss.set_recorded();
         let Some(signs) = wait_for_peers(&coordinator, &host).await else { return };
         loss.settle(signs);
         tracing::info!("this store has its lost data back");
@@ -54,10 +68,9 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>, host: R
 }
 
 /// Returns whether the loss is in `node.json` now.
-async fn record(node: &Node, loss: &LogLoss) -> bool {
+async fn record(node: &Node) -> bool {
     let saved = node.ident_file.update(|ident| ident.lost_entries = true).await;
-    let saved = saved.inspect_err(|error| tracing::warn!(%error, "failed to record the loss of data in node.json"));
-    saved.inspect(|_| loss.set_recorded()).is_ok()
+    saved.inspect_err(|error| tracing::warn!(%error, "failed to record the loss of data in node.json")).is_ok()
 }
 
 /// Waits until all peers have caught up, and the leaders of missing ones have had time to show them. Returns the number
@@ -95,7 +108,7 @@ pub(crate) async fn may_rebuild(node: &Node, pd: &PdClient, store: u64, loss: &L
             start = region.end_key;
         }
         if start.is_empty() {
-            let is_recorded = record(node, loss).await;
+            let is_recorded = record(node).await;
             if is_recorded {
                 loss.report();
             }

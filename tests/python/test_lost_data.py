@@ -41,6 +41,10 @@ class Node:
         self.about = ready(self.server)
         self.id = self.about["store_id"]
 
+    def stop(self):
+        self.server.process.terminate()
+        assert self.server.process.wait(60) == 0
+
     def copy(self, part="."):
         """Copies a part of the directory at one moment. Returns a function that puts the copy back."""
         path, copy = (self.data / part).resolve(), self.data.with_suffix(".copy")
@@ -110,16 +114,17 @@ def test_an_older_copy_gets_its_entries_and_its_peers_back(launch):
     wait_until_settled(cluster, damaged)
 
 
-def test_a_node_with_a_recorded_loss_elects_no_leader_that_lacks_a_write(launch):
+def test_an_older_copy_elects_no_leader_that_lacks_a_write(launch):
     cluster, (leader, damaged, late) = launch(3)
     put_back = damaged.copy()
     late.server.kill()
     put(cluster, {b"key": b"acknowledged"})
     leader.server.kill()
-    damaged.server.kill()
+    damaged.stop()
     put_back()
-    # As if it had heard from its leader, and had crashed before the snapshot.
-    (damaged.data / "node.json").write_text(json.dumps(damaged.ident() | {"lost_entries": True}))
+    # Only PD can show the loss, and only to the first start.
+    damaged.start()
+    damaged.server.kill()
     late.start()
     damaged.start()
     wait_for("the finding", lambda: "store-lost-data" in problems(cluster))
@@ -147,8 +152,7 @@ def fill_and_corrupt(cluster, node):
 def test_other_replicas_rebuild_a_corrupt_log(launch, is_flushed):
     cluster, (_, damaged, _) = launch(3)
     if is_flushed:
-        damaged.server.process.terminate()
-        damaged.server.process.wait(60)
+        damaged.stop()
         damaged.start()
     model = fill_and_corrupt(cluster, damaged)
     for _ in range(2):
@@ -176,8 +180,7 @@ def test_an_engine_from_before_a_migration_is_refused(launch, has_marks):
     put_back, before = node.copy("shard-001/engine"), node.ident()
     cluster.split(b"m", b"m")
     wait_for("a region on each core", lambda: cluster.stores[0].metric("basalt_region_moves_total") == 1)
-    node.server.process.terminate()
-    node.server.process.wait(60)
+    node.stop()
     shutil.copytree(node.data / "shard-001/engine", node.data.with_suffix(".current"))
     put_back()
     if not has_marks:

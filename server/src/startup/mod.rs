@@ -134,7 +134,7 @@ async fn serve(
     };
     let mut upgrader = Upgrader::new(node.clone(), coordinator.clone(), ident.level(), start, is_new_cluster.get());
     upgrader.raise_if_due(&stores).await;
-    let host = coordinator.host()?;
+    let (host, pd) = (coordinator.host()?, coordinator.pd()?);
     coordinator.reports.start(&host);
     listen_to_pd(&coordinator)?;
     let tasks = [
@@ -145,7 +145,7 @@ async fn serve(
         spawn_background(balance::run_migrations(coordinator.clone())),
         spawn_background(upgrader.follow_stores()),
         spawn_background(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.shards)),
-        spawn_background(inventory.clone().keep_saved(node.clone())),
+        spawn_background(inventory.clone().keep_saved(node.clone(), pd.clone(), ident.clone())),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(crate::pd::resource_groups::follow(node.clone(), coordinator.clone())),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
@@ -181,7 +181,7 @@ async fn serve(
     let evicted = wait_all_evicted(from_cores, drained, node.to_cores.len());
     let _ = executor::timeout(shutdown::EVICT_LIMIT + DRAIN_GRACE, evicted).await;
     tasks.into_iter().for_each(Task::cancel);
-    inventory.close(node).await;
+    inventory.close(node, &pd, &ident).await;
     Ok(())
 }
 
@@ -211,8 +211,10 @@ async fn start(
         full_disks.push(config.data_dir.clone());
     }
     let started = async {
+        let is_outdated = retry_while_pd_is_down(async || lost_entries::check_directory(node, &pd).await).await?;
         let (mut ident, start) = retry_while_pd_is_down(async || identify(config, &pd).await).await?;
         Box::pin(logs.settle(node, &mut ident)).await?;
+        ident.lost_entries |= is_outdated;
         if let Some(dir) = log_dir::separate_disk(node, &ident).await {
             if reserve_files::release_for_start(config, &dir).await {
                 full_disks.push(dir.clone());

@@ -11,9 +11,10 @@ use raftstore::Input as RaftInput;
 use crate::apply::{apply_merge, committed_merge, merged_region};
 use crate::context::ShardEvent;
 use crate::lifecycle::record::lifecycle_record;
+use crate::peer::lost_log::report_loss;
 use crate::peer::{PeerMeta, PeerState, Phase};
 use crate::raft::{AfterFlush, Flusher, LogWriter};
-use crate::state::{Background, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
+use crate::state::{Background, LifecycleInput, MergeInput, PeerInput, Shard, WRITE_PAUSE_MAX};
 use crate::types::{MergeRecord, ReadyBatch, RegionError, ShardFailure, Tombstone, add, merged_away, put_event};
 
 /// Minimum interval between two snapshot requests.
@@ -107,6 +108,15 @@ fn stop_source(shard: &Shard, source: RegionId, target: RegionId, commit: u64, r
     }
     if peer.meta.applied_index >= commit && peer.meta.merge.is_none() {
         // Unsafe recovery has undone the merge, and will replace the target too.
+        return false;
+    }
+    if peer.raft.last_index() + 1 < commit {
+        // Every peer had these entries when the merge was prepared. The target will request a snapshot instead.
+        report_loss(&shard.ctx, source, peer.meta.peer_id(), 0);
+        if shard.ctx.resources.log_loss.is_recorded() {
+            base::rare::reached("merge source with lost entries");
+            shard.inbox.push(LifecycleInput::remove_peer(source, peer.meta.peer_id()));
+        }
         return false;
     }
     if peer.meta.applied_index + 1 < commit {

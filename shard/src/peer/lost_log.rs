@@ -15,7 +15,7 @@ use crate::context::{ShardContext, ShardEvent};
 use crate::peer::state::PeerState;
 use crate::types::InjectedBug;
 
-/// Reports that `leader` has shown `peer` to lack entries which it had acknowledged.
+/// Reports that `peer` lacks entries which it had acknowledged. `leader` has shown that, unless it is 0.
 pub(crate) fn report_loss(ctx: &ShardContext, region: RegionId, peer: PeerId, leader: u64) {
     if ctx.resources.log_loss.report() {
         tracing::error!(%region, %peer, leader, "peer lost committed entries that it had acknowledged");
