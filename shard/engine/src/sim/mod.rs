@@ -102,6 +102,16 @@ impl SimEngineDisk {
         SimEngineDisk { durable: Arc::new(Mutex::new(copy)), horizons: Arc::new(Mutex::new(horizons)), external }
     }
 
+    /// Like [`fork`](Self::fork), but the copy shares the external files of `sibling`.
+    pub fn fork_beside(&self, sibling: &SimEngineDisk) -> SimEngineDisk {
+        SimEngineDisk { external: sibling.external.clone(), ..self.fork() }
+    }
+
+    /// Returns the number of flushes that have written something.
+    pub fn flushes(&self) -> u64 {
+        self.lock().flushes
+    }
+
     /// Returns all durable entries of `cf`.
     pub fn entries(&self, cf: Cf) -> Vec<(Bytes, Bytes)> {
         self.lock().cfs[cf.index()].iter().map(|(key, value)| (key.clone(), value.clone())).collect()

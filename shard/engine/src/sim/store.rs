@@ -29,6 +29,8 @@ pub(super) struct Durable {
     pub(super) corrupt: Vec<CorruptFile>,
     /// The number of corruptions injected so far.
     pub(super) corruptions: u64,
+    /// The number of flushes that have written something.
+    pub(super) flushes: u64,
     /// An engine has the disk open.
     pub(super) in_use: bool,
     pub(super) is_full: bool,
@@ -217,6 +219,7 @@ impl Store {
 
     /// Flushes the memtables of all CFs atomically.
     pub(super) fn make_durable(&mut self, disk: &mut Durable) {
+        disk.flushes += u64::from(self.durable_sequence < self.sequence);
         for cf in Cf::ALL {
             for (key, value) in std::mem::take(&mut self.memtable[cf.index()]) {
                 disk.set(cf, key, value);

@@ -13,6 +13,8 @@ use server::{EngineSource, Node, NodeConfig, run_core};
 
 use super::invariants::Leaders;
 
+pub(super) type EngineDisks = BTreeMap<ShardId, SimEngineDisk>;
+
 /// Opens a node's engines. Holds their disks, which survive a kill, and the open engines, which do not.
 #[derive(Clone, Default)]
 pub(super) struct SimEngineSource {
@@ -24,7 +26,7 @@ pub(super) struct SimEngineSource {
 
 #[derive(Default)]
 struct SourceState {
-    disks: BTreeMap<ShardId, SimEngineDisk>,
+    disks: EngineDisks,
     open: BTreeMap<ShardId, SimEngine>,
     opens: u64,
     ticks: u64,
@@ -77,6 +79,19 @@ impl SimEngineSource {
     pub(super) fn detach(&self, shard: ShardId) -> Box<dyn FnOnce()> {
         let (source, disk) = (self.clone(), self.with(|state| state.disks.remove_entry(&shard)));
         Box::new(move || source.with(|state| state.disks.extend(disk)))
+    }
+
+    /// Copies the durable state of all engines. With `has_external`, that includes the files outside them.
+    pub(super) fn copy(&self, has_external: bool) -> EngineDisks {
+        let disks = self.with(|state| state.disks.clone());
+        let Some(first) = disks.values().next() else { return disks };
+        let sibling = if has_external { first.fork() } else { first.clone() };
+        disks.iter().map(|(shard, disk)| (*shard, disk.fork_beside(&sibling))).collect()
+    }
+
+    /// Replaces the engines of a stopped node, and returns the earlier ones.
+    pub(super) fn replace(&self, disks: EngineDisks) -> EngineDisks {
+        self.with(|state| std::mem::replace(&mut state.disks, disks))
     }
 
     /// Records whether a part of the node's data directory is away for now.
@@ -173,6 +188,10 @@ impl EngineSource for SimEngineSource {
 
     fn generation(&self, shard: ShardId, _dir: &Path) -> std::io::Result<u64> {
         Ok(self.with(|state| state.is_volatile || state.disks.contains_key(&shard)).into())
+    }
+
+    fn progress(&self, shard: ShardId, _dir: &Path, _generation: u64, _known: Option<u64>) -> std::io::Result<u64> {
+        Ok(self.with(|state| state.disks.get(&shard).filter(|_| !state.is_volatile).map_or(0, SimEngineDisk::flushes)))
     }
 
     fn on_removal(&self, shard: ShardId) {

@@ -120,6 +120,8 @@ features! {
     SettingChanges 30,
     /// A mirror follows the cluster, and later switches between the two. The other cluster may pose as TiKV.
     Mirror 20,
+    /// A node returns with older copies of its engines, and then of its whole disk.
+    OlderCopies 25,
 }
 
 impl Feature {

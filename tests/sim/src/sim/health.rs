@@ -108,7 +108,7 @@ impl Cluster {
     }
 
     /// Returns `None` while PD has no verdict.
-    fn health_problems(&self) -> Option<Vec<Finding>> {
+    pub(super) fn health_problems(&self) -> Option<Vec<Finding>> {
         let state = self.call_pd("GET", "/console/data/state".into(), String::new());
         let state: serde_json::Value = serde_json::from_str(&state).ok()?;
         let findings: Vec<Finding> = serde_json::from_value(state["findings"].clone()).ok()?;

@@ -1,7 +1,8 @@
-//! Corrupts blocks of a stopped or crashed node's Raft log, and repairs the node as an administrator would.
+//! Corrupts blocks of a stopped or crashed node's Raft log.
 //!
-//! The node must detect the corruption: the affected shard neither votes nor serves. The administrator accepts the data
-//! loss, which makes the log writable again, and has PD remove the corrupt replicas. PD then creates new ones.
+//! The node must detect the corruption: the affected shard neither votes nor serves until other replicas have rebuilt
+//! it. In half of the runs, and if the node does not start that, an administrator interferes: they accept the data loss,
+//! and have PD remove the corrupt replicas. PD then creates new ones.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -91,6 +92,14 @@ impl Cluster {
         }
         self.corrupt_store = Some(StoreId(store));
         self.restart_node(index);
+        self.sim.run_until(RECOVERY_LIMIT, || self.nodes[index].serving_store.load(Ordering::Relaxed) != 0);
+        if self.seed % 4 < 2 && self.ident(index).is_some_and(|ident| ident.lost_entries) {
+            self.excuse_peers_of(index);
+            self.corrupt_store = None;
+            self.corrupt_replicas += self.closed_peers.len() as u64;
+            self.wait_ms(100, 4000);
+            return self.blocked.set(Blocked::Nothing);
+        }
         self.wait_ms(100, 4000);
         self.kill(index);
         let corrupt_peers = self.accept_data_loss(index);
@@ -104,6 +113,12 @@ impl Cluster {
         }
         self.wait_ms(100, 4000);
         self.blocked.set(Blocked::Nothing);
+    }
+
+    /// Lets the present peers of a node overlap others, as closed ones may.
+    pub(super) fn excuse_peers_of(&mut self, index: usize) {
+        let views = self.views().into_iter().filter(|view| view.belongs_to(&self.nodes[index]));
+        self.closed_peers = views.flat_map(|view| view.peers().unwrap_or_default()).collect();
     }
 
     pub(super) fn has_three_voters_everywhere(&self) -> bool {

@@ -54,6 +54,11 @@ impl File {
         File { len: bytes.len() as u64, current: pages.clone(), durable: pages, ..File::default() }
     }
 
+    /// Returns a file with this one's durable contents.
+    pub(super) fn durable_copy(&self) -> File {
+        File { len: self.len, current: self.durable.clone(), durable: self.durable.clone(), ..File::default() }
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.len
     }

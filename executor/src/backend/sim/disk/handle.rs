@@ -111,6 +111,22 @@ impl SimDisk {
         })
     }
 
+    /// Copies what a power loss would leave for certain, and returns a function that replaces the whole disk with that
+    /// copy. Call the function while the node has no power.
+    pub fn copy(&self) -> Box<dyn FnOnce()> {
+        let (node, mut names) = (self.node.clone(), self.node.disk.borrow().durable_names.clone());
+        for entry in names.values_mut() {
+            if let Entry::File(file) = entry {
+                let copy = file.borrow().durable_copy();
+                *file = Rc::new(copy.into());
+            }
+        }
+        Box::new(move || {
+            let mut disk = node.disk.borrow_mut();
+            (disk.names, disk.durable_names) = (names.clone(), names);
+        })
+    }
+
     /// Returns the disk's counters.
     pub fn counters(&self) -> DiskCounters {
         self.node.disk.borrow().counters

@@ -12,6 +12,7 @@ mod corruption;
 mod coverage;
 mod lasting_faults;
 mod odd_round;
+mod older_copies;
 mod progress;
 mod range_jobs;
 pub(super) mod rebuilds;
@@ -180,6 +181,9 @@ impl Cluster {
         }
         let mut mirror = self.plan.has(Feature::Mirror).then(|| self.start_mirror(&history));
         self.run_rounds(rounds, mirror.as_mut());
+        if self.plan.has(Feature::OlderCopies) {
+            self.run_older_copies();
+        }
         stop.set(true);
         self.heal();
         tracing::info!(time = ?self.sim.now(), "all faults are over");

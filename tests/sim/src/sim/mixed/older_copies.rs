@@ -1,0 +1,129 @@
+//! A node returns with older copies of its files, as from a volume snapshot: first its engines, then its whole disk.
+//!
+//! No start can tell a whole disk that is older. So the other replicas first get all that the node had acknowledged, and
+//! the checks of the run then require that the node gets it back.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use shard::stored_peers;
+
+use crate::sim::Cluster;
+use crate::sim::cluster::RECOVERY_LIMIT;
+
+/// How long the cluster gets to become fit for a loss, before the run goes without it.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+impl Cluster {
+    pub(super) fn run_older_copies(&mut self) {
+        let index = self.draw_node();
+        if self.is_fit_for_loss() {
+            self.return_with_older_engines(index);
+        }
+        if self.is_fit_for_loss() {
+            self.return_with_older_disk(index);
+        }
+    }
+
+    fn is_fit_for_loss(&self) -> bool {
+        let is_fit = || self.corrupt_nodes().is_empty() && self.has_three_voters_everywhere();
+        !self.is_log_corrupted.get() && self.holds_soon(is_fit)
+    }
+
+    fn holds_soon(&self, condition: impl Fn() -> bool) -> bool {
+        let deadline = self.sim.now() + PATIENCE;
+        while !condition() {
+            if self.sim.now() >= deadline {
+                return false;
+            }
+            self.run_for(Duration::from_millis(200));
+        }
+        true
+    }
+
+    /// If the node refuses the copies, or finds its log corrupt beside them, the administrator puts the engines back.
+    fn return_with_older_engines(&mut self, index: usize) {
+        let (node, engines) = (self.nodes[index].sim, self.nodes[index].engines.clone());
+        let older = engines.copy(false);
+        self.wait_ms(500, 8000);
+        if self.prng.one_in(2) {
+            self.sim.stop(node);
+            self.sim.run_until(RECOVERY_LIMIT, || !self.sim.running(node));
+        }
+        self.cut_power(index);
+        let current = engines.replace(older);
+        engines.set_detached_files(true);
+        self.restart_node(index);
+        let serves = || self.nodes[index].serving_store.load(Ordering::Relaxed) != 0;
+        self.sim.run_until(RECOVERY_LIMIT, || serves() || !self.sim.running(node));
+        let is_stuck = serves() && {
+            self.sim.run_for(Duration::from_secs(2));
+            self.health_problems().unwrap_or_default().iter().any(|found| found.kind == "store-log-corrupt")
+        };
+        if is_stuck || !self.sim.running(node) {
+            base::rare::reached("older engine refused");
+            self.cut_power(index);
+            engines.replace(current);
+            self.restart_node(index);
+        } else if self.ident(index).is_some_and(|ident| ident.lost_entries) {
+            self.is_log_corrupted.set(true);
+            self.excuse_peers_of(index);
+        }
+        engines.set_detached_files(false);
+    }
+
+    fn return_with_older_disk(&mut self, index: usize) {
+        let node = &self.nodes[index];
+        let (put_back, engines) = (self.sim.disk(node.sim).copy(), node.engines.copy(true));
+        self.wait_ms(200, 5000);
+        let is_replicated = self.has_three_voters_everywhere();
+        self.cut_power(index);
+        self.wait_ms(500, 1000);
+        if is_replicated && self.others_catch_up() {
+            base::rare::reached("older copy of a whole node");
+            self.is_log_corrupted.set(true);
+            self.nodes[index].config.shard.raft.panic_on_log_loss = false;
+            put_back();
+            self.nodes[index].engines.replace(engines);
+        }
+        self.restart_node(index);
+        if self.prng.one_in(2) {
+            self.wait_ms(0, 2000);
+            self.kill(index);
+            self.restart_node(index);
+        }
+        self.wait_ms(0, 3000);
+    }
+
+    fn cut_power(&self, index: usize) {
+        self.sim.kill(self.nodes[index].sim);
+        self.nodes[index].engines.kill();
+    }
+
+    /// Returns whether all replicas on running nodes reach what any of them has applied by now.
+    fn others_catch_up(&self) -> bool {
+        let mut due = BTreeMap::new();
+        for ((region, _), applied) in self.applied_indexes() {
+            due.entry(region).and_modify(|due| *due = applied.max(*due)).or_insert(applied);
+        }
+        self.holds_soon(|| {
+            let (views, applied) = (self.views(), self.applied_indexes());
+            views.iter().flat_map(|view| view.regions()).all(|region| {
+                let stores = region.peers.iter().map(|peer| peer.store_id);
+                let mut running = stores.filter(|store| views.iter().any(|view| view.store.0 == *store));
+                running.all(|store| applied.get(&(region.id, store)) >= due.get(&region.id))
+            })
+        })
+    }
+
+    /// Returns the applied index of each replica on the running nodes, by region and store.
+    fn applied_indexes(&self) -> BTreeMap<(u64, u64), u64> {
+        let mut applied = BTreeMap::new();
+        for view in self.views() {
+            let peers = view.engines.iter().flat_map(|engine| stored_peers(engine, view.store).unwrap_or_default());
+            applied.extend(peers.map(|peer| ((peer.region.id, view.store.0), peer.applied_index)));
+        }
+        applied
+    }
+}
