@@ -19,4 +19,4 @@ pub use feed::{Change, ChangeFeed, DeletedRange, FeedOptions};
 pub use locks::{Extent, LockPolicy, Resolution, describe_key_error};
 pub use range::KeyRange;
 pub use retry::{Backoff, UNKNOWN_FAILURES_MAX, Walk};
-pub use routing::{Client, Region, Timeouts};
+pub use routing::{Client, Region, Timeouts, direct_context};

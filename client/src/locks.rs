@@ -15,10 +15,11 @@ use base::redact::Quoted;
 use proto::command::RegionCommand;
 use proto::kvrpcpb::{self as kv, LockInfo, Op};
 
-use crate::{Attempt, Client, Error, Failure};
+use crate::{Attempt, Client, Error, Failure, Region, direct_context};
 
 /// The longest chain of primaries that is followed.
 const PRIMARIES_MAX: usize = 16;
+const CHECK_ACTION: &str = "check a transaction";
 
 /// What happens to a transaction that is still running.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,31 +98,49 @@ impl Client {
         self.release_all(&[lock], commit_ts, LockPolicy::Force, Extent::Keys).await
     }
 
+    /// Returns the commit timestamp of a prewritten lock's transaction, or 0 after a rollback. Aborts a running one.
+    pub async fn decide(&self, lock: &LockInfo) -> Result<u64, Error> {
+        let TxnStatus::Decided(commit_ts) = self.final_status(lock, LockPolicy::Force).await? else {
+            let cause = format!("transaction {} is still running", lock.lock_version);
+            return Err(Error::Refused { action: CHECK_ACTION, cause });
+        };
+        if lock.use_async_commit && commit_ts != 0 {
+            // The next caller finds the outcome there, and need not ask the secondaries.
+            self.force_lock(&LockInfo { key: lock.primary_lock.clone(), ..lock.clone() }, commit_ts).await?;
+        }
+        Ok(commit_ts)
+    }
+
     /// Resolves sorted locks of one transaction that name the same primary.
     async fn resolve_group(&self, group: &[&LockInfo], policy: LockPolicy, extent: Extent) -> Result<TxnStatus, Error> {
-        const ACTION: &str = "check a transaction";
+        let status = self.final_status(group[0], policy).await?;
+        if let TxnStatus::Decided(commit_ts) = status {
+            self.release_all(group, commit_ts, policy, extent).await?;
+        }
+        Ok(status)
+    }
+
+    /// Returns the status of the key that decides `first`, at the end of its chain of primaries.
+    async fn final_status(&self, first: &LockInfo, policy: LockPolicy) -> Result<TxnStatus, Error> {
         // Each of these locks is on the key that the one before names as its primary.
         let mut chain: Vec<LockInfo> = Vec::new();
         for _ in 0..2 * PRIMARIES_MAX {
-            let lock = chain.last().unwrap_or(group[0]);
+            let lock = chain.last().unwrap_or(first);
             let is_cycle = chain.iter().any(|earlier| earlier.key == lock.primary_lock);
-            match self.retry(ACTION, async || self.txn_status(lock, policy, !is_cycle).await).await? {
+            match self.retry(CHECK_ACTION, async || self.txn_status(lock, policy, !is_cycle).await).await? {
                 TxnStatus::Redirected(_) if is_cycle => break,
                 TxnStatus::Redirected(next) => chain.push(*next),
                 TxnStatus::Decided(commit_ts) => match chain.pop() {
                     Some(lock) => self.release_all(&[&lock], commit_ts, policy, Extent::Keys).await?,
-                    None => {
-                        self.release_all(group, commit_ts, policy, extent).await?;
-                        return Ok(TxnStatus::Decided(commit_ts));
-                    }
+                    None => return Ok(TxnStatus::Decided(commit_ts)),
                 },
                 // A push of another key does not bind the key that decides these locks.
                 _ if !chain.is_empty() => return Ok(TxnStatus::Running),
                 status => return Ok(status),
             }
         }
-        let cause = format!("the locks of transaction {} lead to no primary key", group[0].lock_version);
-        Err(Error::Refused { action: ACTION, cause })
+        let cause = format!("the locks of transaction {} lead to no primary key", first.lock_version);
+        Err(Error::Refused { action: CHECK_ACTION, cause })
     }
 
     async fn release_all(
@@ -149,8 +168,7 @@ impl Client {
     ) -> Attempt<usize> {
         let (first, start_version) = (locks[0], locks[0].lock_version);
         let region = self.locate(&memcomparable(&first.key)).await?;
-        let is_inside = |lock: &&LockInfo| region.range.end.is_empty() || memcomparable(&lock.key) < region.range.end;
-        let locks = &locks[..locks.partition_point(is_inside).max(1)];
+        let locks = &locks[..locks.partition_point(|lock| is_before_end(&region, &lock.key)).max(1)];
         let keys = locks.iter().map(|lock| lock.key.clone()).collect();
         if is_pessimistic(first) {
             // It has nothing to commit. Its transaction may still run, and lock the key again with a later timestamp.
@@ -160,7 +178,8 @@ impl Client {
             check(self.send(&region, &first.key, request).await?.errors.pop())?;
         } else {
             let keys = if extent == Extent::Keys { keys } else { Vec::new() };
-            let request = kv::ResolveLockRequest { start_version, commit_version, keys, ..Default::default() };
+            let context = direct_context();
+            let request = kv::ResolveLockRequest { context, start_version, commit_version, keys, ..Default::default() };
             check(self.send(&region, &first.key, request).await?.error)?;
         }
         Ok(locks.len())
@@ -171,6 +190,7 @@ impl Client {
         let has_expired =
             |ttl| now.is_max() || TimeStamp(lock.lock_version).millis().saturating_add(ttl) < now.millis();
         let mut request = kv::CheckTxnStatusRequest {
+            context: direct_context(),
             primary_key: lock.primary_lock.clone(),
             lock_ts: lock.lock_version,
             caller_start_ts: if let LockPolicy::Push(read_ts) = policy { read_ts } else { 0 },
@@ -214,16 +234,22 @@ impl Client {
     /// timestamp, 0 for a rollback, or `None` if it fell back to two-phase commit.
     async fn async_commit_ts(&self, primary: &LockInfo) -> Attempt<Option<u64>> {
         let mut commit_ts = primary.min_commit_ts;
-        for key in &primary.secondaries {
-            let (keys, start_version) = (vec![key.clone()], primary.lock_version);
-            let response =
-                self.send_for(key, kv::CheckSecondaryLocksRequest { keys, start_version, context: None }).await?;
+        let mut rest = primary.secondaries.clone();
+        rest.sort_unstable();
+        while let Some(first) = rest.first().cloned() {
+            let region = self.locate(&memcomparable(&first)).await?;
+            let count = rest.partition_point(|key| is_before_end(&region, key)).max(1);
+            let (keys, start_version) = (rest.drain(..count).collect(), primary.lock_version);
+            let request = kv::CheckSecondaryLocksRequest { keys, start_version, context: direct_context() };
+            let response = self.send(&region, &first, request).await?;
             check(response.error)?;
-            match response.locks.first() {
-                None => return Ok(Some(response.commit_ts)),
-                Some(lock) if lock.use_async_commit => commit_ts = commit_ts.max(lock.min_commit_ts),
-                Some(_) => return Ok(None),
+            if response.locks.len() < count {
+                return Ok(Some(response.commit_ts));
             }
+            if response.locks.iter().any(|lock| !lock.use_async_commit) {
+                return Ok(None);
+            }
+            commit_ts = response.locks.iter().map(|lock| lock.min_commit_ts).fold(commit_ts, u64::max);
         }
         Ok(Some(commit_ts))
     }
@@ -232,6 +258,10 @@ impl Client {
         let region = self.locate(&memcomparable(key)).await?;
         self.send(&region, key, command).await
     }
+}
+
+fn is_before_end(region: &Region, key: &[u8]) -> bool {
+    region.range.end.is_empty() || memcomparable(key) < region.range.end
 }
 
 /// Returns the holders of a shared lock, or any other lock itself.

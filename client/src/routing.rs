@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use net::{Channel, ChannelConfig};
 use pd_client::PdClient;
-use proto::command::RegionCommand;
+use proto::command::{DIRECT_SOURCE, RegionCommand};
 use proto::kvrpcpb::{self as kv, ApiVersion};
 use proto::metapb;
 use proto::rpc::CallContext;
@@ -42,6 +42,11 @@ pub struct Region {
     pub meta: metapb::Region,
     pub leader: metapb::Peer,
     pub range: KeyRange,
+}
+
+/// Returns the context of a command with the [`DIRECT_SOURCE`], for [`Client::send`].
+pub fn direct_context() -> Option<kv::Context> {
+    Some(kv::Context { request_source: DIRECT_SOURCE.into(), ..Default::default() })
 }
 
 impl Client {
@@ -105,10 +110,13 @@ impl Client {
         }
     }
 
-    /// Sends a command to the leader of `region`, once. Of its own context, it keeps the keyspace and the resolved locks.
+    /// Sends a command to the leader of `region`, once. Of its own context, it keeps the keyspace, the resolved locks
+    /// and the source.
     pub async fn send<C: RegionCommand>(&self, region: &Region, key: &[u8], mut command: C) -> Attempt<C::Response> {
-        let kv::Context { keyspace_id, resolved_locks, .. } = command.context().take().unwrap_or_default();
-        *command.context() = Some(kv::Context { keyspace_id, resolved_locks, ..self.context(region, key) });
+        let kv::Context { keyspace_id, resolved_locks, request_source, .. } =
+            command.context().take().unwrap_or_default();
+        *command.context() =
+            Some(kv::Context { keyspace_id, resolved_locks, request_source, ..self.context(region, key) });
         let store = self.leader_of(region).await?;
         let mut response =
             command.send(&store, CallContext::with_deadline(executor::now() + self.timeouts.call)).await?;

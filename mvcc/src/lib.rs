@@ -9,6 +9,7 @@ pub mod backup;
 mod cf;
 mod encoded_pairs;
 mod gc_metadata;
+pub mod kinds;
 mod modify;
 pub mod raw;
 pub mod run_loader;

@@ -4,6 +4,10 @@ use crate::kvrpcpb as kv;
 use crate::rpc::{CallContext, Channel, Status};
 use crate::{errorpb, tikvpb};
 
+/// The `request_source` with which Basalt's own lock resolver and tools work on the records as they are stored. A node
+/// does not check their decisions again, hides no key from their scans, and resolves their locks during a flashback.
+pub const DIRECT_SOURCE: &str = "basalt_direct";
+
 /// A request to one region.
 pub trait RegionCommand: Clone + 'static {
     /// The response type.
@@ -74,5 +78,8 @@ commands! {
     PessimisticLockRequest, PessimisticLockResponse, kv_pessimistic_lock;
     PessimisticRollbackRequest, PessimisticRollbackResponse, kv_pessimistic_rollback;
     DeleteRangeRequest, DeleteRangeResponse, kv_delete_range;
+    RawDeleteRangeRequest, RawDeleteRangeResponse, raw_delete_range;
+    PrepareFlashbackToVersionRequest, PrepareFlashbackToVersionResponse, kv_prepare_flashback_to_version;
+    FlashbackToVersionRequest, FlashbackToVersionResponse, kv_flashback_to_version;
     MvccGetByKeyRequest, MvccGetByKeyResponse, mvcc_get_by_key;
 }

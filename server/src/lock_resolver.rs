@@ -1,4 +1,5 @@
-//! Resolves locks for users who may only read them. The node then asks each transaction's primary itself.
+//! Asks transactions' primaries with the rights of the node: for users who may only read the locks, for requests whose
+//! decision needs a check, and for flashbacks.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -6,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use client::{Client, Extent, KeyRange, LockPolicy, Timeouts};
+use client::{Client, Extent, KeyRange, LockPolicy, Resolution, Timeouts};
 use pd_client::PdClient;
 use proto::kvrpcpb::{self as kv, ApiVersion, LockInfo};
 use proto::rpc::LocalFuture;
@@ -45,14 +46,28 @@ impl Resolver {
         let client = Client::new(pd.map_err(|error| error.to_string())?, config.channel_config(), api, TIMEOUTS);
         Ok(self.client.borrow_mut().get_or_insert(Rc::new(client)).clone())
     }
+
+    async fn resolve_with(&self, locks: &[LockInfo], policy: LockPolicy) -> Result<Resolution, String> {
+        self.client().await?.resolve_locks(locks, policy, Extent::Keys).await.map_err(|error| error.to_string())
+    }
 }
 
 impl service::LockResolver for Resolver {
     fn resolve(self: Rc<Self>, locks: Vec<LockInfo>) -> LocalFuture<Result<bool, String>> {
+        Box::pin(async move { Ok(self.resolve_with(&locks, LockPolicy::Wait).await?.has_removed) })
+    }
+
+    fn force(self: Rc<Self>, locks: Vec<LockInfo>) -> LocalFuture<Result<(), String>> {
         Box::pin(async move {
-            let resolution = self.client().await?.resolve_locks(&locks, LockPolicy::Wait, Extent::Keys).await;
-            Ok(resolution.map_err(|error| error.to_string())?.has_removed)
+            match self.resolve_with(&locks, LockPolicy::Force).await?.has_running {
+                true => Err("a transaction is still running".into()),
+                false => Ok(()),
+            }
         })
+    }
+
+    fn decide(self: Rc<Self>, lock: LockInfo) -> LocalFuture<Result<u64, String>> {
+        Box::pin(async move { self.client().await?.decide(&lock).await.map_err(|error| error.to_string()) })
     }
 
     fn find(

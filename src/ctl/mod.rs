@@ -8,6 +8,7 @@ mod consistency;
 mod console;
 mod encryption;
 pub(crate) mod escape;
+mod flashback;
 mod gc;
 mod health;
 mod json_file;
@@ -104,6 +105,11 @@ enum CtlCommand {
     Gc {
         #[command(subcommand)]
         command: Option<gc::GcCommand>,
+    },
+    /// Show, finish or end the flashbacks that keep regions closed. Shows them by default.
+    Flashback {
+        #[command(subcommand)]
+        command: Option<flashback::FlashbackCommand>,
     },
     /// Show and change the users, roles and grants of authorization. Shows them by default.
     Auth {
@@ -202,6 +208,7 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::Regions { limit } => connect().await?.regions(limit, console).await,
         CtlCommand::Key(command) => Box::pin(keys::run(command, &args.keys, &connect().await?, console)).await,
         CtlCommand::Gc { command } => Box::pin(gc::run(command, &connect().await?, console)).await,
+        CtlCommand::Flashback { command } => Box::pin(flashback::run(command, &connect().await?, console)).await,
         CtlCommand::Keyspace { command } => {
             keyspaces::run(command.unwrap_or(KeyspaceCommand::List), &connect().await?, console).await
         }

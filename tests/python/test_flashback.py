@@ -98,7 +98,8 @@ def test_transactions_from_before_are_rolled_back(own_region, key):
     assert is_empty(client.ask(prewrite(30, put(a, b"long" * 100))))
     # Its lock is in the leader's memory.
     assert is_empty(client.ask(pessimistic_lock(31, 31, b)))
-    assert client.ask(prewrite(32, put(c), use_async_commit=True)).min_commit_ts > 32
+    # Its secondary is missing, so it has not committed.
+    assert client.ask(prewrite(32, put(c), use_async_commit=True, secondaries=[key + b"d"])).min_commit_ts > 32
     assert is_empty(client.ask(PREPARE))
     assert is_empty(client.ask(FLASH_BACK))
     assert client.ask(scan_lock(MAX)) == kv.ScanLockResponse()

@@ -55,7 +55,8 @@ def test_no_value_is_inline_while_a_store_could_still_go_back(folder, start):
         def writes_inline():
             value = b"%d" % cluster.timestamps(1) * 50
             commit_in_one_phase(cluster, {b"\1": value})
-            default_cf = cluster.client(b"").ask(kv.RawScanRequest(start_key=b"\1", limit=1))
+            direct = cluster.client(b"").using(request_source="basalt_direct")
+            default_cf = direct.ask(kv.RawScanRequest(start_key=b"\1", limit=1))
             assert not default_cf.HasField("region_error")
             return value not in [pair.value for pair in default_cf.kvs]
 

@@ -49,8 +49,8 @@ def test_a_long_value_stands_beside_its_lock(client, key):
 
 
 def test_a_prewrite_that_comes_twice_is_done_once(client, key):
-    assert is_empty(client.ask(prewrite(10, put(key, b"first"))))
-    assert is_empty(client.ask(prewrite(10, put(key, b"second"))))
+    for _ in range(2):
+        assert is_empty(client.ask(prewrite(10, put(key, b"first"))))
     assert lock_of(client, key).short_value == b"first"
 
 
@@ -108,7 +108,7 @@ def test_who_was_rolled_back_cannot_prewrite(client, key):
 
 def test_a_late_duplicate_after_the_commit_is_done_again_by_nobody(client, key):
     committed(client, 10, 15, {key: b"v"})
-    assert is_empty(client.ask(prewrite(10, put(key, b"w"))))
+    assert is_empty(client.ask(prewrite(10, put(key, b"v"))))
     assert lock_of(client, key) is None
     assert records(client, key) == [(kv.Put, 10, 15)]
 

@@ -56,9 +56,16 @@ def test_what_was_refused_raises_nothing(cluster, client, key):
     assert only(answer, "min_commit_ts") < now + compose(HOUR_MS)
 
 
+@pytest.fixture(scope="module")
+def drifted(start):
+    """A cluster whose `max_ts` may be ahead of PD, which makes its async commits fall back to two phases."""
+    with start("drifted", cores=1) as cluster:
+        yield cluster
+
+
 @pytest.mark.parametrize("name", READS_AT)
-def test_a_clock_that_is_a_little_ahead_is_no_reason_to_refuse(cluster, client, key, name):
-    soon = cluster.timestamps(1) + compose(30_000)
+def test_a_clock_that_is_a_little_ahead_is_no_reason_to_refuse(drifted, key, name):
+    client, soon = drifted.client(key), drifted.timestamps(1) + compose(30_000)
     client = client.using(request_origin=kv.RequestOriginTiDB) if name in OF_RESOLVERS else client
     assert not client.ask(requests(key, soon)[name]).HasField("region_error")
 

@@ -3,6 +3,7 @@
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
 use client::{Attempt, Failure, Region};
+use proto::command::DIRECT_SOURCE;
 use proto::kvrpcpb::{self as kv, ApiVersion};
 
 use super::{Cluster, call_context};
@@ -79,7 +80,9 @@ impl Cluster {
     /// The store limits the scan to the region. A key error means a lock, or a record that a raw client has written.
     async fn has_txn_keys(&self, region: &Region, range: &KeyRange, version: u64) -> Attempt<bool> {
         let (start_key, end_key) = (range.start.clone(), range.end.clone());
-        let request = kv::ScanRequest { start_key, end_key, version, limit: 1, key_only: true, ..Default::default() };
+        let context = client::direct_context();
+        let request =
+            kv::ScanRequest { context, start_key, end_key, version, limit: 1, key_only: true, ..Default::default() };
         let response = self.send(region, &range.start, request).await?;
         Ok(!response.pairs.is_empty() || response.error.is_some())
     }
@@ -88,7 +91,8 @@ impl Cluster {
         let is_mixed = self.api == ApiVersion::V1 && depth != Depth::AnyKey;
         let store = self.leader_of(region).await?;
         let mut request = kv::RawScanRequest {
-            context: Some(self.context(region, &range.start)),
+            // A store that left the long values out would read them all for one page.
+            context: Some(kv::Context { request_source: DIRECT_SOURCE.into(), ..self.context(region, &range.start) }),
             start_key: range.start.clone(),
             end_key: range.end.clone(),
             limit: if is_mixed { PAGE_KEYS } else { 1 },

@@ -4,6 +4,7 @@ use base::TimeStamp;
 use bytes::Bytes;
 
 use super::codec::{RawMode, RawValue, ValueError};
+use crate::kinds::{is_transactional, may_be_transactional};
 use crate::runs::{Piece, Rows, RunUsage, RunView};
 use crate::step::{Step, step_bytes};
 use crate::{Cf, Cursor, Cursors, EncodedPairs, ReadError, ReadView};
@@ -84,6 +85,7 @@ pub struct ScanState {
     lower: Vec<u8>,
     upper: Vec<u8>,
     done: bool,
+    skips_transactions: bool,
     /// The newest version so far of the current key. A reverse scan sees older versions first.
     candidate: Option<(Bytes, Bytes)>,
     pairs: EncodedPairs,
@@ -111,7 +113,24 @@ impl ScanState {
         let done = options.limit == 0 || (!upper.is_empty() && lower >= upper);
         let pairs = EncodedPairs::new(options.limit);
         let run_usage = RunUsage::default();
-        ScanState { reader, options, lower, upper, done, candidate: None, pairs, entries_visited: 0, run_usage }
+        ScanState {
+            reader,
+            options,
+            lower,
+            upper,
+            done,
+            skips_transactions: false,
+            candidate: None,
+            pairs,
+            entries_visited: 0,
+            run_usage,
+        }
+    }
+
+    /// Leaves out the records and values of transactions, which only API V1 stores among raw keys.
+    #[must_use]
+    pub fn without_transactions(self) -> ScanState {
+        ScanState { skips_transactions: self.reader.mode == RawMode::V1, ..self }
     }
 
     /// Reads between one and `entries` entries, including old versions. Stops early if they are large.
@@ -156,7 +175,7 @@ impl ScanState {
             (None, None) => view.cursor(self.reader.cf, &self.lower, &self.upper)?,
         };
         let is_at_end = match (self.reader.mode, self.options.reverse) {
-            (RawMode::V1 | RawMode::V1Ttl, _) => self.read_unversioned(&mut cursor, entries, bytes_max)?,
+            (RawMode::V1 | RawMode::V1Ttl, _) => self.read_unversioned(view, &mut cursor, entries, bytes_max)?,
             (RawMode::V2, false) => self.forward(&mut cursor, entries, bytes_max)?,
             (RawMode::V2, true) => self.backward(&mut cursor, entries, bytes_max)?,
         };
@@ -180,7 +199,7 @@ impl ScanState {
             cursors.enter(&piece);
             let (entries_before, bytes_before) = (self.entries_visited, self.bytes());
             let is_at_end = match piece.rows {
-                Some(rows) => self.read_rows(rows, &piece, entries, bytes_max)?,
+                Some(rows) => self.read_rows(view, rows, &piece, entries, bytes_max)?,
                 None => self.read_engine(view, cursors, Some(&piece), entries, bytes_max)?,
             };
             let (read, bytes) = (self.entries_visited - entries_before, self.bytes() - bytes_before);
@@ -201,13 +220,22 @@ impl ScanState {
     }
 
     /// Reads up to `entries` rows of a piece that has a run. Returns true at its end.
-    fn read_rows(&mut self, rows: &Rows, piece: &Piece<'_>, entries: usize, bytes_max: u64) -> Result<bool, ReadError> {
+    fn read_rows(
+        &mut self,
+        view: &impl ReadView,
+        rows: &Rows,
+        piece: &Piece<'_>,
+        entries: usize,
+        bytes_max: u64,
+    ) -> Result<bool, ReadError> {
         let (mut indexes, entries_max) =
             (rows.find(piece.lower, piece.upper), self.entries_visited.saturating_add(entries as u64));
         while let Some(index) = if piece.reverse { indexes.next_back() } else { indexes.next() } {
             let (key, stored) = rows.get_and_prefetch(index, piece.reverse);
             self.entries_visited += 1;
-            if let Some(user_key) = self.reader.mode.decode_key(key) {
+            if !self.is_skipped(view, key)?
+                && let Some(user_key) = self.reader.mode.decode_key(key)
+            {
                 self.push_if_alive(&user_key, stored)?;
             }
             if !indexes.is_empty() && (self.is_full(bytes_max) || self.entries_visited >= entries_max) {
@@ -216,6 +244,24 @@ impl ScanState {
             }
         }
         Ok(true)
+    }
+
+    #[inline]
+    fn is_skipped(&mut self, view: &impl ReadView, stored_key: &[u8]) -> Result<bool, ReadError> {
+        if self.skips_transactions && may_be_transactional(stored_key) {
+            self.look_up(view, stored_key)
+        } else {
+            Ok(false)
+        }
+    }
+
+    /// Returns whether a key is transactional. After a failure, the scan resumes at that key.
+    #[cold]
+    fn look_up(&mut self, view: &impl ReadView, stored_key: &[u8]) -> Result<bool, ReadError> {
+        is_transactional(view, self.reader.cf, stored_key).inspect_err(|_| match self.options.reverse {
+            true => self.upper = [stored_key, &[0]].concat(),
+            false => self.lower = stored_key.to_vec(),
+        })
     }
 
     /// Takes all versions of a key, and the keys that precede it in scan order, out of the remaining range.
@@ -239,6 +285,7 @@ impl ScanState {
     /// Reads up to `entries` keys that are stored unchanged. Returns true at the end of the range.
     fn read_unversioned(
         &mut self,
+        view: &impl ReadView,
         cursor: &mut impl Cursor,
         entries: usize,
         bytes_max: u64,
@@ -248,7 +295,7 @@ impl ScanState {
             let visit = |key: &[u8], stored: &[u8]| {
                 self.entries_visited += 1;
                 self.pass(key);
-                self.push_if_alive(key, stored)
+                if self.is_skipped(view, key)? { Ok(()) } else { self.push_if_alive(key, stored) }
             };
             let visited = if reverse { cursor.prev_with(visit)? } else { cursor.next_with(visit)? };
             // No key sorts below the empty one, and an empty upper bound would mean unbounded.

@@ -166,7 +166,7 @@ impl WriteRecord {
     }
 
     /// Like [`decode`](Self::decode), for a record that a cursor lends. Of a plain Put it copies only the short value.
-    pub(super) fn decode_borrowed(stored: &[u8]) -> Result<WriteRecord, ReadError> {
+    pub(crate) fn decode_borrowed(stored: &[u8]) -> Result<WriteRecord, ReadError> {
         match plain_put(stored) {
             Some((start_ts, value)) => {
                 Ok(WriteRecord::new(WriteKind::Put, start_ts, value.map(Bytes::copy_from_slice)))

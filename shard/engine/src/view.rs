@@ -13,6 +13,9 @@ use super::{EngineIter, EngineSnapshot, Tier};
 /// Keys up to this length are prefixed on the stack.
 const STACK_KEY: usize = 256;
 
+/// A cursor in the cache tier reports a miss after this many raw keys in a row, so that it cannot hold its core.
+const SKIPS_ON_CORE_MAX: usize = 256;
+
 /// A cursor in the cache tier asks the core's budget before it returns a value of this size.
 const LARGE_VALUE_BYTES: usize = 4096;
 
@@ -29,13 +32,14 @@ pub struct RegionView {
     fill_cache: bool,
     runs: Option<Arc<RunView>>,
     raw_ts: Option<TimeStamp>,
+    skips_raw_keys: bool,
 }
 
 impl RegionView {
     /// Creates a view of the region `[start, end)`; an empty `end` is unbounded. Cursors stop at these bounds, but the
     /// caller of `get` must check the key.
     pub fn new(snapshot: EngineSnapshot, tier: Tier, start: Bytes, end: Bytes) -> RegionView {
-        RegionView { snapshot, tier, start, end, fill_cache: true, runs: None, raw_ts: None }
+        RegionView { snapshot, tier, start, end, fill_cache: true, runs: None, raw_ts: None, skips_raw_keys: false }
     }
 
     /// Changes the read tier.
@@ -56,6 +60,11 @@ impl RegionView {
     /// Makes cursors skip the versions above `raw_ts`, for a raw read of the past under API V2.
     pub fn with_raw_ts(self, raw_ts: Option<TimeStamp>) -> RegionView {
         RegionView { raw_ts, ..self }
+    }
+
+    /// Sets whether cursors over the lock CF and the write CF skip the raw keys that API V1 allows there. Default false.
+    pub fn skip_raw_keys(self, skips_raw_keys: bool) -> RegionView {
+        RegionView { skips_raw_keys, ..self }
     }
 
     /// Returns the read tier.
@@ -130,7 +139,9 @@ impl ReadView for RegionView {
             Cf::Lock if self.snapshot.locks().is_range_unlocked(&lower, &upper) => EngineIter::Empty,
             _ => self.snapshot.iter(cf, &lower, &upper, self.tier, self.fill_cache),
         };
-        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned, raw_ts: self.raw_ts })
+        let suffix =
+            (self.skips_raw_keys && cf != Cf::Default).then_some(if cf == Cf::Lock { 0 } else { key::TS_BYTES });
+        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned, raw_ts: self.raw_ts, suffix })
     }
 
     fn versions(&self, encoded: &[u8]) -> Result<Self::Cursor, ReadError> {
@@ -140,7 +151,7 @@ impl ReadView for RegionView {
             return self.cursor(Cf::Write, encoded, &mvcc::txn::key::after(encoded));
         }
         let iter = with_data_key(encoded, |key| Ok(self.snapshot.versions(key, self.tier, self.fill_cache)))?;
-        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned, raw_ts: None })
+        Ok(RegionCursor { iter, tier: self.tier, state: CursorState::Unpositioned, raw_ts: None, suffix: None })
     }
 
     fn runs(&self) -> Option<&RunView> {
@@ -154,6 +165,8 @@ pub struct RegionCursor {
     tier: Tier,
     state: CursorState,
     raw_ts: Option<TimeStamp>,
+    /// If set, the cursor skips the keys that are not an encoded key and this many more bytes.
+    suffix: Option<usize>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -212,7 +225,7 @@ impl RegionCursor {
 
     #[inline]
     fn step_any<T>(&mut self, forward: bool, take: impl FnOnce(&[u8], &[u8]) -> T) -> Result<Option<T>, ReadError> {
-        let found = match (self.state, forward) {
+        let mut found = match (self.state, forward) {
             (CursorState::Pending, _) => Ok(self.iter.entry()),
             (CursorState::End, _) => Ok(None),
             (CursorState::Unpositioned, true) => self.iter.first(),
@@ -220,6 +233,17 @@ impl RegionCursor {
             (CursorState::Consumed | CursorState::Failed, true) => self.iter.next(),
             (CursorState::Consumed | CursorState::Failed, false) => self.iter.prev(),
         };
+        let mut skipped = 0;
+        while let (Ok(Some((key, _))), Some(suffix)) = (&found, self.suffix)
+            && !keys::origin_key(key).is_some_and(|key| mvcc::kinds::may_end_encoded(key, suffix))
+        {
+            skipped += 1;
+            found = match forward {
+                _ if skipped > SKIPS_ON_CORE_MAX && self.tier == Tier::Cache => Err(ReadError::NotCached),
+                true => self.iter.next(),
+                false => self.iter.prev(),
+            };
+        }
         if let Ok(Some((_, value))) = found
             && value.len() >= LARGE_VALUE_BYTES
             && self.tier == Tier::Cache

@@ -111,7 +111,9 @@ async fn read_runs(shard: &Shard, load: &Load, reservation: Arc<CacheReservation
     let (cached_bytes, now) = (shard.range_cache_bytes(), now_secs());
     let snapshot = plan.snapshot(shard);
     let runs = snapshot.read(move |snapshot| {
-        let view = RegionView::new(snapshot.clone(), Tier::Disk, lower.clone(), upper.clone()).fill_cache(false);
+        let view = RegionView::new(snapshot.clone(), Tier::Disk, lower.clone(), upper.clone())
+            .fill_cache(false)
+            .skip_raw_keys(true);
         let limits = LoadLimits { run_bytes, until: &until, bytes_min, bytes_max };
         let runs = run_loader::load(&view, kind, (&lower, &upper), limits, now);
         reservation.resize(cached_bytes + runs.iter().map(Run::bytes).sum::<u64>());
@@ -127,7 +129,7 @@ fn verify(shard: &Shard, region: RegionId, kind: RunKind, range: (&[u8], &[u8]))
     let peers = shard.peers.borrow();
     let range = &peers.get(&region).filter(|peer| matches!(peer.phase, Phase::Serving | Phase::Frozen))?.meta.region;
     let (start, end, snapshot) = (&range.start_key, &range.end_key, shard.read_cache.snapshot(&shard.ctx.engine));
-    let view = RegionView::new(snapshot, Tier::Disk, start.clone(), end.clone()).fill_cache(false);
+    let view = RegionView::new(snapshot, Tier::Disk, start.clone(), end.clone()).fill_cache(false).skip_raw_keys(true);
     for run in runs.overlapping(lower, upper).filter(|run| run.overlaps(start, end)) {
         assert!(
             run_loader::is_current(run, &view, kind),

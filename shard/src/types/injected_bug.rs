@@ -273,6 +273,16 @@ pub enum InjectedBug {
     RewindKeepsVersions,
     /// The nodes of a mirror's primary record no gaps.
     MirrorOmitsGaps,
+    /// A client's rollback or resolution of a lock is not compared with the outcome of its transaction.
+    OutcomesUnchecked,
+    /// A flashback rolls back the locks of committed transactions too.
+    FlashbackRollsBackAll,
+    /// Async commit and 1PC follow a `max_ts` that a read has raised ahead of PD.
+    CommitAheadOfPd,
+    /// Under API V1, a range delete also removes the keys of the other kind.
+    RangeDeleteIgnoresKind,
+    /// A prewrite with the start timestamp of another transaction counts as its repetition.
+    SharedStartTsAccepted,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

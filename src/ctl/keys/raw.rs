@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use bytes::Bytes;
-use proto::kvrpcpb::{RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
+use proto::kvrpcpb::{Context, RawDeleteRequest, RawGetRequest, RawPutRequest, RawScanRequest};
 
 use super::session::{Cursor, Page, Session, check_error};
 
@@ -21,9 +21,9 @@ impl Session {
         check_error(self.send(key, RawDeleteRequest { key: key.clone(), ..Default::default() }).await?.error)
     }
 
-    pub(super) async fn raw_page(&self, cursor: &Cursor, limit: u32) -> Result<Page> {
+    pub(super) async fn raw_page(&self, cursor: &Cursor, limit: u32, context: Option<Context>) -> Result<Page> {
         let (start_key, end_key) = (cursor.start.clone(), cursor.end.clone());
-        let request = RawScanRequest { start_key, end_key, limit, ..Default::default() };
+        let request = RawScanRequest { context, start_key, end_key, limit, ..Default::default() };
         let (response, region_end) = self.send_at(&cursor.region_key, request).await?;
         Ok(Page { pairs: response.kvs, error: None, region_end })
     }

@@ -170,7 +170,11 @@ impl Session {
     pub(super) async fn has_key_in(&self, start: &[u8], end: &[u8], regions: usize) -> Result<bool> {
         let mut cursor = self.cursor(start, end);
         for _ in 0..regions {
-            let page = self.page(&cursor, 1, &Snapshot::at(u64::MAX)).await?;
+            let page = match self.scope.mode {
+                // A store that left the long values of transactions out would read them all.
+                Mode::Raw => self.raw_page(&cursor, 1, client::direct_context()).await?,
+                Mode::Txn => self.txn_page(&cursor, 1, &Snapshot::at(u64::MAX)).await?,
+            };
             let is_key = |pair: &KvPair| match &pair.error {
                 Some(error) => error.locked.is_some(),
                 None => !self.scope.is_stored_version(&pair.key),
@@ -201,7 +205,7 @@ impl Session {
 
     async fn page(&self, cursor: &Cursor, limit: u32, snapshot: &Snapshot) -> Result<Page> {
         match self.scope.mode {
-            Mode::Raw => self.raw_page(cursor, limit).await,
+            Mode::Raw => self.raw_page(cursor, limit, None).await,
             Mode::Txn => self.txn_page(cursor, limit, snapshot).await,
         }
     }

@@ -12,7 +12,13 @@ pub(super) async fn has_unencoded_keys(stores: &Client, key: &[u8]) -> Result<bo
     let scan = async || {
         let region = stores.locate(key).await?;
         let start_key = region.range.start.clone();
-        let request = RawScanRequest { start_key, limit: 1, key_only: true, ..Default::default() };
+        let request = RawScanRequest {
+            context: client::direct_context(),
+            start_key,
+            limit: 1,
+            key_only: true,
+            ..Default::default()
+        };
         let response = stores.send(&region, key, request).await?;
         // API V2 rejects this scan with a pair that has an empty key.
         let keys = response.kvs.iter().map(|pair| &pair.key).chain([&region.range.start, &region.range.end]);

@@ -49,8 +49,10 @@ pub(super) fn commit_key<V: ReadView>(
             }
         };
     };
-    if commit_ts < lock.min_commit_ts {
-        let min_commit_ts = lock.min_commit_ts;
+    // Up to `for_update_ts` the keys may have other commits, which would hide this one or be replaced by it.
+    let decides = !lock.for_update_ts.is_zero() && !lock.is_pessimistic() && lock.primary == *user_key;
+    let min_commit_ts = if decides { lock.min_commit_ts.max(lock.for_update_ts.next()) } else { lock.min_commit_ts };
+    if commit_ts < min_commit_ts {
         return Err(TxnError::CommitTsExpired { start_ts, commit_ts, key: user_key.clone(), min_commit_ts });
     }
     if let Some(kind) = lock.kind.committed() {

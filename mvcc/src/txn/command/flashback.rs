@@ -9,7 +9,8 @@
 //! restarted flashback finds the remaining work in the data.
 //!
 //! The caller must block other writes for the whole flashback, and check after each slice that GC has removed nothing
-//! that was visible at the version. As in TiKV, transactions committed by then must have no locks left.
+//! that was visible at the version. Before the first phase, it must resolve the locks whose transactions may have
+//! committed or may still commit.
 
 use bytes::Bytes;
 use proto::kvrpcpb as kv;

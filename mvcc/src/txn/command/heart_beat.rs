@@ -21,10 +21,11 @@ pub fn heart_beat<V: ReadView>(
     };
     let mut plan = Plan::default();
     let ttl_ms = lock.ttl_ms.max(request.advise_lock_ttl);
-    // Only a pipelined transaction, whose locks have a generation above 0, raises `min_commit_ts` by heartbeat.
-    let min_commit_ts = match lock.generation {
-        0 => lock.min_commit_ts,
-        _ => lock.min_commit_ts.max(TimeStamp(request.min_commit_ts)),
+    // Only a pipelined transaction, whose locks have a generation above 0, raises `min_commit_ts` by heartbeat. A
+    // secondary's lock may belong to a transaction that has committed.
+    let min_commit_ts = match lock.generation > 0 && lock.primary == request.primary_lock {
+        false => lock.min_commit_ts,
+        true => lock.min_commit_ts.max(TimeStamp(request.min_commit_ts)),
     };
     if (ttl_ms, min_commit_ts) != (lock.ttl_ms, lock.min_commit_ts) {
         (lock.ttl_ms, lock.min_commit_ts) = (ttl_ms, min_commit_ts);

@@ -244,6 +244,7 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                     if self.may_be_late(&error)
                         && let Some(commit_ts) = self.committed_at(mutation)?
                     {
+                        self.check_repeats_commit()?;
                         return Ok(Outcome::CommittedAt(commit_ts));
                     }
                     match error {
@@ -281,6 +282,41 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             }
         }
         Ok(None)
+    }
+
+    /// Checks that the committed transaction has written all that the request does. A late flush
+    /// may have values that a later one has replaced.
+    fn check_repeats_commit(&self) -> Result<(), TxnError> {
+        for mutation in self.request.mutations.iter().filter(|_| self.generation == 0) {
+            let encoded = key::encode(&mutation.key);
+            let written = match self.reader.txn_record(&encoded, self.start_ts)? {
+                TxnRecord::Committed { commit_ts } => {
+                    self.reader.newest(&encoded, commit_ts)?.map(|(_, record)| (record.kind, record.short_value))
+                }
+                _ => self.reader.lock(&encoded)?.filter(|lock| lock.start_ts == self.start_ts).and_then(written_by),
+            };
+            self.check_repeats(mutation, &encoded, written)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that `mutation` is what an earlier request has `written`. Otherwise two transactions share a timestamp, and
+    /// the second would be acknowledged and dropped.
+    fn check_repeats(&self, mutation: &kv::Mutation, encoded: &[u8], written: Option<Written>) -> Result<(), TxnError> {
+        let is_same = match (mutation.op(), written) {
+            (kv::Op::Put | kv::Op::Insert, Some((WriteKind::Put, short_value))) => {
+                self.reader.value(encoded, short_value.as_ref(), self.start_ts)? == mutation.value
+            }
+            (kv::Op::Del, Some((WriteKind::Delete, _))) => true,
+            (op, _) => !matches!(op, kv::Op::Put | kv::Op::Insert | kv::Op::Del),
+        };
+        if is_same {
+            return Ok(());
+        }
+        Err(TxnError::Invalid(format!(
+            "start_version {} belongs to a transaction with other writes; take a new timestamp from PD for each one",
+            self.start_ts
+        )))
     }
 
     /// Checks one key. A failed assertion goes to `assertion` if it is the first, and is reported only if no key has
@@ -333,7 +369,12 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 OwnLock::Prewritten(lock) if lock.generation < self.generation => {
                     return self.replace(mutation, encoded, kind, lock);
                 }
-                OwnLock::Prewritten(lock) => return Ok(MutationResult::Duplicate(lock)),
+                OwnLock::Prewritten(lock) => {
+                    if lock.generation == 0 {
+                        self.check_repeats(mutation, &encoded, written_by(lock.clone()))?;
+                    }
+                    return Ok(MutationResult::Duplicate(lock));
+                }
                 OwnLock::Pessimistic(lock) => Some(lock),
             },
         };
@@ -603,6 +644,13 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
     }
 }
 
+/// The kind and the short value of a write.
+type Written = (WriteKind, Option<Bytes>);
+
+fn written_by(lock: Lock) -> Option<Written> {
+    Some((lock.kind.committed()?, lock.short_value))
+}
+
 /// The transaction's own lock on a key.
 enum OwnLock {
     Prewritten(Lock),
@@ -627,6 +675,13 @@ impl Prewritten {
     #[must_use]
     pub fn with_inline_values(self, bytes_max: usize) -> Prewritten {
         Prewritten { inline_bytes_max: bytes_max, ..self }
+    }
+
+    /// Makes an async commit or 1PC fall back to 2PC, unless an earlier request has written all its locks.
+    pub fn fall_back(&mut self) {
+        if let Outcome::Locks(locks, constraints) = &mut self.outcome {
+            constraints.falls_back |= !locks.is_empty();
+        }
     }
 
     /// Returns locks that block every read that [`Plan::in_memory`] will block, whatever `max_ts` is.

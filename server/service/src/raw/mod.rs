@@ -1,5 +1,6 @@
 //! RawKV commands: dispatch, and the checks that reads and writes share.
 
+mod kinds;
 mod order;
 pub(crate) mod read;
 pub(crate) mod write;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mvcc::raw::{Checksum, RawMode, RawRange, RawReader, RawValue, ScanOptions, ScanState, Step, batch_ranges};
 use mvcc::run_loader::RunKind;
 use mvcc::{Cf, EncodedPairs, ReadError};
+use proto::command::DIRECT_SOURCE;
 use proto::kvrpcpb::{self as kv, Context};
 
 use crate::request::point_read::KEYS_PER_SLICE;
@@ -48,7 +49,14 @@ impl Request {
         Ok((shard, read))
     }
 
-    async fn scan_pairs(&mut self, read: &RegionRead, scan: ScanState, before: u64) -> Outcome<EncodedPairs> {
+    async fn scan_pairs(
+        &mut self,
+        context: &Context,
+        read: &RegionRead,
+        scan: ScanState,
+        before: u64,
+    ) -> Outcome<EncodedPairs> {
+        let scan = if context.request_source == DIRECT_SOURCE { scan } else { scan.without_transactions() };
         let scan = self.run_scan(read, scan, before).await?;
         self.record_run_usage(read, RunKind::Raw(self.mode()), scan.run_usage());
         Ok(scan.into_pairs())
@@ -200,7 +208,7 @@ impl Request {
         }
         self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
         let scan = ScanState::new(reader, options, &range, &read.region.start_key, &read.region.end_key);
-        let pairs = self.scan_pairs(&read, scan, 0).await?;
+        let pairs = self.scan_pairs(&context, &read, scan, 0).await?;
         self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
         Ok(pairs.into())
     }
@@ -247,7 +255,7 @@ impl Request {
             self.check_reverse_start(&read, options, range)?;
             self.sample_key(&read, || reader.mode.prefix(if options.reverse { &range.end } else { &range.start }));
             let scan = ScanState::new(reader, options, range, &read.region.start_key, &read.region.end_key);
-            let pairs = self.scan_pairs(&read, scan, all.bytes()).await?;
+            let pairs = self.scan_pairs(&context, &read, scan, all.bytes()).await?;
             self.record_read(&shard, &read, pairs.len() as u64, pairs.bytes());
             let cost = all.append_cost(&pairs);
             let append = move || {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use executor::Class;
 use mvcc::Modify;
-use mvcc::raw::{RawMode, RawReader};
+use mvcc::raw::{RawMode, RawRange, RawReader};
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::order::Stamp;
@@ -49,6 +49,10 @@ impl Request {
         options: WriteOptions,
         stamp: Stamp,
     ) -> Outcome<()> {
+        let _pass = (self.mode() == RawMode::V1).then(|| self.service.raw_fences.pass(context.region_id.into()));
+        if self.mode() == RawMode::V1 && self.may_meet_transactions(&changes) {
+            Box::pin(self.check_beside_transactions(context, &changes)).await?;
+        }
         let shard = self.shard(context)?;
         let is_retried = shard.ctx.config.is_injected(InjectedBug::UndecidedWriteRetried);
         let retry = if is_retried { Retry::Safe } else { self.unsafe_retry_policy(context, shard.ctx.config.tick) };
@@ -218,6 +222,13 @@ impl Request {
         }
         let start = Bytes::from(reader.mode.prefix(&message.start_key));
         let end = if message.end_key.is_empty() { Bytes::new() } else { reader.mode.prefix(&message.end_key).into() };
+        if reader.mode == RawMode::V1 {
+            self.check_unversioned_write(&context)?;
+            let delete = async move |inner: &mut Request| {
+                inner.delete_raw_range(&context, reader, RawRange { start, end }).await
+            };
+            return self.detached(delete).await.map(|()| kv::RawDeleteRangeResponse::default());
+        }
         let (service, range) = (self.service.clone(), (start.clone(), end.clone()));
         let changes = vec![Modify::DeleteRange { cf: reader.cf, start, end }];
         if reader.mode != RawMode::V2 {

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use base::RegionId;
 use executor::Class;
+use mvcc::kinds::KindSearch;
 use mvcc::raw::{ScanState, Step};
 use mvcc::run_loader::RunKind;
 use mvcc::runs::RunUsage;
@@ -59,15 +60,17 @@ impl Request {
     ///
     /// `before` is the size of the results that earlier scans of the same request have collected.
     pub(crate) async fn run_scan<W: Scanner>(&mut self, read: &RegionRead, mut scan: W, before: u64) -> Outcome<W> {
+        let skips_raw_keys = scan.skips_raw_keys();
+        let view_in = |tier| region_view(read, tier).skip_raw_keys(skips_raw_keys);
         if self.background.is_some() {
             // Only pool jobs count against the limit.
-            return Box::pin(self.scan_in_pool(region_view(read, Tier::Disk), scan, before, false, None))
+            return Box::pin(self.scan_in_pool(view_in(Tier::Disk), scan, before, false, None))
                 .await
                 .inspect(|scan| self.tracker.entries_visited += scan.entries_visited());
         }
         // Wait for the quota before collecting anything.
         self.wait_for_quota().await?;
-        let view = region_view(read, Tier::Cache).fill_cache(read.fills_cache);
+        let view = view_in(Tier::Cache).fill_cache(read.fills_cache);
         let mut cursors = Cursors::default();
         let (mut step, _) = attempt(|| scan.step(&view, &mut cursors, SCAN_SLICE));
         if step == Ok(Step::More) {
@@ -170,6 +173,10 @@ pub(crate) trait Scanner: Send + 'static {
 
     /// Visits about `entries` entries of `view`. It may keep cursors for the next step on the same view.
     fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError>;
+    /// Returns whether the scan reads locks or write records, and must not see the raw keys among them.
+    fn skips_raw_keys(&self) -> bool {
+        false
+    }
     /// Returns the size of the keys and values collected so far, or 0 if the scan collects none.
     fn bytes(&self) -> u64 {
         0
@@ -198,9 +205,14 @@ impl Scanner for ScanState {
 pub(crate) struct TxnScanner {
     pub(crate) scan: Scan,
     pub(crate) error: Option<TxnError>,
+    pub(crate) skips_raw_keys: bool,
 }
 
 impl Scanner for TxnScanner {
+    fn skips_raw_keys(&self) -> bool {
+        self.skips_raw_keys
+    }
+
     fn step(&mut self, view: &RegionView, cursors: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
         match self.scan.step_with(view, cursors, entries as u64) {
             Ok(step) => Ok(step),
@@ -222,6 +234,10 @@ impl Scanner for TxnScanner {
 }
 
 impl Scanner for LockScan {
+    fn skips_raw_keys(&self) -> bool {
+        true
+    }
+
     fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
         LockScan::step(self, view, entries as u64)
     }
@@ -245,6 +261,10 @@ pub(crate) struct OldestLock {
 }
 
 impl Scanner for OldestLock {
+    fn skips_raw_keys(&self) -> bool {
+        true
+    }
+
     fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
         let step = self.scan.step(view, entries as u64);
         let prewritten = self.scan.drain().filter(|lock| !lock.is_pessimistic() && !lock.is_shared);
@@ -258,12 +278,28 @@ impl Scanner for OldestLock {
 }
 
 impl Scanner for StartTsSearch {
+    fn skips_raw_keys(&self) -> bool {
+        true
+    }
+
     fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
         StartTsSearch::step(self, view, entries as u64)
     }
 }
 
+impl Scanner for KindSearch {
+    const USES_QUOTA: bool = false;
+
+    fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
+        KindSearch::step(self, view, entries)
+    }
+}
+
 impl Scanner for Flashback {
+    fn skips_raw_keys(&self) -> bool {
+        true
+    }
+
     fn step(&mut self, view: &RegionView, _: &mut Cursors, entries: usize) -> Result<Step, ReadError> {
         Flashback::step(self, view, entries as u64)
     }

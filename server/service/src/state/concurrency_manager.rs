@@ -181,10 +181,11 @@ impl ConcurrencyManager {
     }
 
     /// Waits until PD has allocated `ts` or a later timestamp, so that no other transaction can get `ts`. Timestamps up
-    /// to `max_ts` count as allocated. Fails with `ServerIsBusy` after [`PD_TIMEOUT`].
+    /// to `max_ts` count as allocated, unless a read has raised that ahead of PD. Fails with `ServerIsBusy` after [`PD_TIMEOUT`].
     pub(crate) async fn wait_until_allocated(&self, host: &CoreHost, ts: TimeStamp) -> Result<(), RegionError> {
         let started = executor::now();
-        while self.max_ts() < ts {
+        let is_doubtful = || !self.clock.seems_reached(self.max_ts()) && self.clock.seems_reached(ts);
+        while self.max_ts() < ts || (self.clock.newest() < ts && is_doubtful()) {
             let left = PD_TIMEOUT.saturating_sub(executor::now().since(started));
             let allocated = self.clock.fetch(host, left).await.map_err(busy)?;
             self.update_max_ts(allocated);

@@ -3,6 +3,9 @@
 //! A write has a *pass* from its read or its timestamp until it is proposed. A range delete keeps new writes out, waits
 //! for the earlier passes of its region, and is proposed with a timestamp between the two. Transactional commands wait at
 //! a *fence* around the range until the delete is applied. Raw writes wait for their region's turn until it is proposed.
+//!
+//! Transactional commands and raw writes of API V1 keep their passes until they are applied, so that a range delete can
+//! also search for their keys.
 
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
@@ -69,6 +72,11 @@ impl Fences {
         let pass = self.pass(region);
         self.wait_for(|start, end| encoded.iter().any(|key| keys::contains(start, end, key))).await?;
         Ok(pass)
+    }
+
+    /// Returns whether any range is closed.
+    pub(crate) fn has_closed(&self) -> bool {
+        !self.closed.borrow().is_empty()
     }
 
     /// Waits for the deletes that are running now in the chosen ranges.

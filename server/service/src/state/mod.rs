@@ -57,6 +57,12 @@ pub trait LockResolver {
     /// Commits or rolls back those of `locks` whose transactions have finished or expired. Returns whether there were any.
     fn resolve(self: Rc<Self>, locks: Vec<kvrpcpb::LockInfo>) -> LocalFuture<Result<bool, String>>;
 
+    /// Like [`resolve`](Self::resolve), but aborts the transactions that are running, so that no lock stays.
+    fn force(self: Rc<Self>, locks: Vec<kvrpcpb::LockInfo>) -> LocalFuture<Result<(), String>>;
+
+    /// Returns the commit timestamp of a prewritten lock's transaction, or 0 after a rollback. Aborts a running one.
+    fn decide(self: Rc<Self>, lock: kvrpcpb::LockInfo) -> LocalFuture<Result<u64, String>>;
+
     /// Searches `ranges` of user keys for a lock of the transaction `start_ts` that names `primary`.
     fn find(
         self: Rc<Self>,
@@ -88,6 +94,8 @@ pub struct TikvService {
     /// One latch per region; see `raw::order`.
     pub(crate) write_turns: Rc<Latches>,
     pub(crate) fences: fences::Fences,
+    /// Those of raw writes under API V1; see `raw::kinds`.
+    pub(crate) raw_fences: fences::Fences,
     /// By a flashback's `start_ts` and region: a timestamp from after the region was closed.
     pub(crate) flashback_closures: RefCell<BTreeMap<(TimeStamp, base::RegionId), TimeStamp>>,
     pub(crate) log_follower: RefCell<Option<std::rc::Weak<dyn log_follower::LogFollower>>>,
@@ -125,6 +133,7 @@ impl TikvService {
             causal_ts: Rc::default(),
             write_turns: Rc::default(),
             fences: fences::Fences::default(),
+            raw_fences: fences::Fences::default(),
             flashback_closures: RefCell::default(),
             log_follower: RefCell::default(),
             response_quota: ResponseQuota::new(config.response_bytes),
@@ -136,7 +145,7 @@ impl TikvService {
         })
     }
 
-    /// Sets the resolver for the locks that users meet but may not write. Only the first call counts.
+    /// Sets the resolver that asks the primaries in other regions. Only the first call counts.
     pub fn set_lock_resolver(&self, resolver: Rc<dyn LockResolver>) {
         self.lock_resolver.get_or_init(|| resolver);
     }

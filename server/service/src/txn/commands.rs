@@ -18,11 +18,14 @@ use shard::locks::with_pessimistic_locks;
 use shard::{InjectedBug, RegionError};
 
 /// Locks per batch in a command that covers a whole region.
-const LOCKS_PER_BATCH: usize = 256;
+pub(super) const LOCKS_PER_BATCH: usize = 256;
 
 impl Request {
     pub(crate) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
+        super::check_is_set("start_version", message.start_version)?;
         super::check_primary(&message.primary_lock)?;
+        // Without the check, a write could land below another commit, or replace it.
+        message.skip_constraint_check = false;
         self.inject_into_prewrite(&mut message);
         let ignores_max_ts = match self.injected_bug_in(&message.context) {
             Some(InjectedBug::OnePcIgnoresMaxTs) => message.try_one_pc,
@@ -41,6 +44,7 @@ impl Request {
             ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)
                 .with_locking_txn(message.start_version)
         };
+        let region = RegionId(job.context.region_id);
         let may_inline = self.service.host.node.resources.version_gate.may_store(proto::Level::V0_3);
         let inline_bytes = if may_inline { self.service.config.inline_value_bytes } else { 0 };
         let work = move |reader: &Reader<'_, RegionView>| {
@@ -51,7 +55,11 @@ impl Request {
             Err(CommandError::Region(RegionError::Undetermined)) if !calculates_commit_ts => {
                 Err(RegionError::StaleCommand.into())
             }
-            result => result?.into_response(),
+            result => {
+                let mut response = result?.into_response()?;
+                self.inject_into_refusal(region, &mut response.errors);
+                Ok(response)
+            }
         }
     }
 
@@ -78,7 +86,7 @@ impl Request {
         let job = Job::allowed_on_full_disk(message.context.clone(), vec![message.key.clone()]);
         let job = Job { is_from_resolver: true, ..job.with_rollback_of(message.start_version) };
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
-        self.command(job, move |reader| match command::cleanup(reader, &message) {
+        self.finishing_command(job, move |reader| match command::cleanup(reader, &message) {
             Ok(planned) if ignores_commit && planned.response.commit_version > 0 => Ok(Planned::default()),
             outcome => outcome,
         })
@@ -92,7 +100,7 @@ impl Request {
         let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone())
             .with_rollback_of(message.start_version);
         let ignores_commit = self.has_bug(&job.context, InjectedBug::RollbackOfCommittedSucceeds);
-        self.command(job, move |reader| match command::batch_rollback(reader, &message) {
+        self.finishing_command(job, move |reader| match command::batch_rollback(reader, &message) {
             Err(TxnError::Committed { .. }) if ignores_commit => Ok(Planned::default()),
             outcome => outcome,
         })
@@ -122,8 +130,13 @@ impl Request {
             is_from_resolver: true,
             stored_ts: TimeStamp(message.lock_ts),
             ..Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_key.clone()])
-        };
-        self.command(job, move |reader| {
+        }
+        .for_resolver();
+        let needs_primary = !message.verify_is_primary && !self.is_trusted(&job.context);
+        self.finishing_command(job, move |reader| {
+            if needs_primary {
+                command::check_is_primary(reader, &message)?;
+            }
             let mut planned = command::check_txn_status(reader, &message)?;
             let is_pushed = planned.response.action() == kv::Action::MinCommitTsPushed;
             if is_pushed && bug == Some(InjectedBug::MinCommitTsPushNotWritten) {
@@ -138,7 +151,7 @@ impl Request {
         &mut self,
         message: kv::CheckSecondaryLocksRequest,
     ) -> Outcome<kv::CheckSecondaryLocksResponse> {
-        let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
+        let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()).for_resolver();
         let job = Job { is_from_resolver: true, ..job.with_rollback_of(message.start_version) };
         let skips_rollback = self.has_bug(&job.context, InjectedBug::MissingSecondaryNotRolledBack);
         self.command(job, move |reader| {
@@ -158,16 +171,19 @@ impl Request {
         // The timestamps are not checked, so that a transaction that is stored with a future one can still be finished.
         self.inject_into_resolve_lock(&mut message);
         if !message.keys.is_empty() {
-            let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone());
+            let job = Job::allowed_on_full_disk(message.context.clone(), message.keys.clone()).for_resolver();
             // A rollback record in the future would fail all writes of its key. It is not needed either, because no
             // prewrite with that timestamp is accepted.
             let skips_record = message.commit_version == 0 && self.is_future(TimeStamp(message.start_version)).await;
-            let work = move |reader: &Reader<'_, RegionView>| {
-                let mut planned = command::resolve_keys(reader, &message)?;
-                planned.plan.changes.retain(|change| !skips_record || change.cf() != mvcc::Cf::Write);
-                Ok(planned)
-            };
-            return self.command(job, work).await;
+            if skips_record {
+                let work = move |reader: &Reader<'_, RegionView>| {
+                    let mut planned = command::resolve_keys(reader, &message)?;
+                    planned.plan.changes.retain(|change| change.cf() != mvcc::Cf::Write);
+                    Ok(planned)
+                };
+                return self.command(job, work).await;
+            }
+            return self.finishing_command(job, move |reader| command::resolve_keys(reader, &message)).await;
         }
         let (context, count) = (message.context.take(), message.txn_infos.len());
         let decide =
@@ -221,7 +237,7 @@ impl Request {
             // A key with shared locks is found once for each holder.
             keys.dedup();
             let (batch, work) = (keys.clone(), work.clone());
-            self.command(Job::allowed_on_full_disk(Some(context.clone()), keys), move |reader| {
+            self.finishing_command(Job::allowed_on_full_disk(Some(context.clone()), keys), move |reader| {
                 Ok(Planned { plan: work(reader, &batch)?, response: () })
             })
             .await?;

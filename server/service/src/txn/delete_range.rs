@@ -1,22 +1,21 @@
 //! `KvDeleteRange`. It gets a timestamp above the commits that it removes, and below all later ones in its range.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
-use executor::Class;
 use mvcc::Modify;
+use mvcc::kinds::Kind;
 use mvcc::txn::{TimeStamp, command};
 use proto::kvrpcpb::{self as kv, Context};
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
-use shard::{InjectedBug, RegionError, WriteIntent, WriteOptions, WriteResponse};
+use shard::{ApiMode, InjectedBug, RegionError, WriteIntent, WriteOptions, WriteResponse};
 
 use crate::TikvService;
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::state::pd_clock::{PD_TIMEOUT, busy};
-use crate::types::response::Outcome;
+use crate::types::response::{CommandError, Outcome};
 
 impl Request {
     pub(crate) async fn kv_delete_range(
@@ -38,19 +37,42 @@ impl Request {
         let (region, range) = (RegionId(context.region_id), (start, end));
         let _permit = self.admit_write(WriteIntent::New)?;
         let gap = Box::pin(service.prepare_range_delete(region, &range)).await?;
-        // In a separate task, so that a client disconnect cannot open the fence early.
-        let result =
-            executor::spawn_local(Class::Foreground, delete(service.clone(), context, range, changes, options)).await;
-        if let Some(gap) = gap.filter(|_| !result.as_ref().is_err_and(RegionError::is_undetermined)) {
+        let work = async move |inner: &mut Request| inner.delete_txn_range(context, range, changes, options).await;
+        let result = self.detached(work).await;
+        let is_undetermined = matches!(&result, Err(CommandError::Region(error)) if error.is_undetermined());
+        if let Some(gap) = gap.filter(|_| !is_undetermined) {
             Box::pin(gap.close(result.is_ok())).await;
         }
         self.tracker.record_write(&result?);
         Ok(kv::DeleteRangeResponse::default())
     }
+
+    /// Deletes the range, unless it has raw keys.
+    async fn delete_txn_range(
+        &mut self,
+        context: Context,
+        range: (Bytes, Bytes),
+        changes: Vec<Modify>,
+        options: WriteOptions,
+    ) -> Outcome<WriteResponse> {
+        let service = self.service.clone();
+        let searched = match service.host.node.api {
+            ApiMode::V1 => Some(self.search_fenced(&context, Kind::Raw, &service.raw_fences, range.clone()).await?),
+            ApiMode::V1Ttl | ApiMode::V2 => None,
+        };
+        if let Some(key) = searched.as_ref().and_then(|searched| searched.found.as_ref()) {
+            return Err(CommandError::Request(format!(
+                "the range also has raw keys, such as {}; delete those first, or delete its transactional keys in transactions",
+                shard::hex(key)
+            )));
+        }
+        let term = searched.as_ref().map(|searched| searched.term);
+        Ok(delete(&service, context, range, changes, WriteOptions { term, ..options }).await?)
+    }
 }
 
 async fn delete(
-    service: Rc<TikvService>,
+    service: &TikvService,
     context: Context,
     range: (Bytes, Bytes),
     changes: Vec<Modify>,
@@ -59,11 +81,11 @@ async fn delete(
     let region = RegionId(context.region_id);
     let shard = service.host.local(region)?;
     // Another leader or core would not respect the fence.
-    let term = Some(shard.check_accepts_write(&context)?);
+    let term = Some(options.term.unwrap_or(shard.check_accepts_write(&context)?));
     let is_fenced = !shard.ctx.config.is_injected(InjectedBug::RangeDeleteWithoutFence);
     let _fence = is_fenced.then(|| service.fences.close(range, service.concurrency.max_ts()));
     service.fences.drain(region).await?;
-    let TimeStamp(range_delete_ts) = timestamp(&service).await.inspect_err(|_| service.require_pd(region))?;
+    let TimeStamp(range_delete_ts) = timestamp(service).await.inspect_err(|_| service.require_pd(region))?;
     // The in-memory pessimistic locks in the range are not in the engine, so they are removed after the write.
     let replaced = with_pessimistic_locks(&shard, region, |locks| locks.replaced_by(&changes));
     let done = shard.write_with(&context, changes, WriteOptions { term, range_delete_ts, ..options }).await?;

@@ -37,6 +37,15 @@ impl Request {
         }
     }
 
+    /// Drops the error about a start timestamp that another transaction has.
+    pub(super) fn inject_into_refusal(&self, region: RegionId, errors: &mut Vec<kv::KeyError>) {
+        let has_bug =
+            |shard: std::rc::Rc<shard::Shard>| shard.ctx.config.is_injected(InjectedBug::SharedStartTsAccepted);
+        errors.retain(|error| {
+            !(error.abort.starts_with("start_version") && self.service.host.local(region).is_ok_and(has_bug))
+        });
+    }
+
     /// Turns the commits of a `ResolveLock` request into rollbacks.
     pub(super) fn inject_into_resolve_lock(&self, message: &mut kv::ResolveLockRequest) {
         if self.injected_bug_in(&message.context) == Some(InjectedBug::ResolveLockRollsBackCommitted) {
@@ -69,6 +78,14 @@ pub(super) fn inject_into_plan(bug: Option<InjectedBug>, plan: &mut Plan) {
         }
         _ => {}
     }
+}
+
+/// Returns whether commits follow `max_ts` ahead of PD. The bugs that raise it would otherwise do no harm.
+pub(super) fn commits_ahead_of_pd(bug: Option<InjectedBug>) -> bool {
+    matches!(
+        bug,
+        Some(InjectedBug::CommitAheadOfPd | InjectedBug::StaleReadRaisesMaxTs | InjectedBug::ResolverMayDrift)
+    )
 }
 
 /// Drops the rollback records that would block a late prewrite.

@@ -11,6 +11,9 @@ pub(super) trait Finish: Send + 'static {
     /// Returns locks that can stand in for those of the plan. With them, `finish` can run on another thread.
     fn memory_locks(&self) -> LocksByKey;
 
+    /// Makes `finish` pick no commit timestamp.
+    fn fall_back(&mut self) {}
+
     /// The result is boxed, because a response is large and passes through several steps.
     fn finish(self: Box<Self>, max_ts: TimeStamp) -> Box<Planned<Self::Response>>;
 }
@@ -32,6 +35,10 @@ impl Finish for Prewritten {
 
     fn memory_locks(&self) -> LocksByKey {
         Prewritten::memory_locks(self)
+    }
+
+    fn fall_back(&mut self) {
+        Prewritten::fall_back(self);
     }
 
     fn finish(self: Box<Self>, max_ts: TimeStamp) -> Box<Planned<PrewriteResponse>> {

@@ -1,7 +1,7 @@
 //! Flashback restores a region to its state at an earlier timestamp (`mvcc::txn::command::Flashback`).
 //!
 //! ```text
-//!  prepare      close the region ─▶ roll back its locks ─▶ respond
+//!  prepare      close the region ─▶ resolve its locks ─▶ respond
 //!  flash back   rewrite the old values ─▶ open the region ─▶ respond
 //! ```
 //!
@@ -19,13 +19,14 @@ use std::sync::Arc;
 
 use base::RegionId;
 use bytes::Bytes;
-use mvcc::txn::TimeStamp;
 use mvcc::txn::command::Flashback;
+use mvcc::txn::{Lock, LockFilter, LockScan, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 use proto::metapb::Region;
 use shard::import::{OpenGap, checkpoint_log, unmirrored};
 use shard::{InjectedBug, RegionRead, WriteIntent};
 
+use super::commands::LOCKS_PER_BATCH;
 use super::scheduler::allow_on_almost_full_disk;
 use crate::request::Request;
 use crate::state::pd_clock::SHORT_PD_TIMEOUT;
@@ -88,6 +89,9 @@ impl Request {
         }
         shard::admin::prepare_flashback(&*self.shard(&context)?, &context, start_ts).await?;
         self.record_closure(closure).await;
+        if !self.has_bug(&context, InjectedBug::FlashbackRollsBackAll) {
+            Box::pin(self.resolve_prewrites(&context, &message)).await?;
+        }
         self.run_flashback(&context, start_ts, &source, work).await?;
         Ok(kv::PrepareFlashbackToVersionResponse::default())
     }
@@ -101,6 +105,12 @@ impl Request {
         let _permit = self.admit_write(WriteIntent::New)?;
         message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::to_version(&message)?;
+        if !message.end_key.is_empty() && message.start_key == message.end_key {
+            // An empty range only opens the region.
+            shard::admin::finish_flashback(&*self.shard(&context)?, &context, start_ts).await?;
+            self.service.flashback_closures.borrow_mut().remove(&(start_ts, RegionId(context.region_id)));
+            return Ok(kv::FlashbackToVersionResponse::default());
+        }
         let source = Source::of(&work, message.version);
         // Later async commits and 1PCs must get a commit timestamp above the flashback's.
         let (service, commit_ts) = (self.service.clone(), TimeStamp(message.commit_ts));
@@ -133,6 +143,32 @@ impl Request {
             false => Box::pin(gap.close(true)).await,
         }
         result
+    }
+
+    /// Finishes the range's prewritten locks as their transactions end, and aborts those that are running. The locks that
+    /// stay can be rolled back: they have no data, or are the primaries of transactions that cannot commit in a closed region.
+    async fn resolve_prewrites(
+        &mut self,
+        context: &Context,
+        message: &kv::PrepareFlashbackToVersionRequest,
+    ) -> Outcome<()> {
+        let mut from = message.start_key.clone();
+        loop {
+            let (_, read) = self.leader_snapshot_at(context, TimeStamp(message.start_ts).prev()).await?;
+            let (all, start, end) = (LockFilter::UpTo(TimeStamp::MAX), &read.region.start_key, &read.region.end_key);
+            let scan = LockScan::new(all, &from, &message.end_key, start, end, LOCKS_PER_BATCH);
+            let found = self.run_scan(&read, scan, 0).await?.into_locks();
+            let Some((last, _)) = found.last().filter(|_| read.region.is_in_flashback) else { return Ok(()) };
+            drop(read);
+            from = [&last[..], &[0]].concat().into();
+            let may_commit = |(key, lock): &&(Bytes, Lock)| {
+                !lock.is_pessimistic() && !lock.is_shared && (lock.use_async_commit || lock.primary != *key)
+            };
+            let locks: Vec<_> = found.iter().filter(may_commit).map(|(key, lock)| lock.info(key)).collect();
+            if !locks.is_empty() {
+                self.lock_resolver()?.force(locks).await.map_err(|reason| self.undecided(context, &reason))?;
+            }
+        }
     }
 
     /// Records a timestamp above those of all backups that have read the closed region, if a log backup runs.

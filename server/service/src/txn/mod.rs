@@ -20,6 +20,8 @@ mod full_disk;
 mod gc_horizon;
 mod get_group;
 mod index_lookup;
+mod max_ts;
+mod outcomes;
 mod pessimistic_lock;
 mod pipelined_dml;
 mod propose;
@@ -209,6 +211,14 @@ fn check_isolation(context: &Context) -> Outcome<()> {
     match kv::IsolationLevel::is_valid(context.isolation_level) {
         true => Ok(()),
         false => Err(CommandError::Request(format!("unknown isolation level {}", context.isolation_level))),
+    }
+}
+
+/// Refuses a timestamp that the client has left out. All such transactions would count as one, and see no data.
+fn check_is_set(field: &str, ts: u64) -> Outcome<()> {
+    match ts {
+        0 => Err(CommandError::Request(format!("{field} is 0; set it to a timestamp from PD"))),
+        _ => Ok(()),
     }
 }
 

@@ -40,6 +40,7 @@ impl Request {
         message: &Arc<PoolDrop<kv::PessimisticLockRequest>>,
         allows_conflict: bool,
     ) -> Outcome<kv::PessimisticLockResponse> {
+        super::check_is_set("start_version", message.start_version)?;
         super::check_primary(&message.primary_lock)?;
         let context = message.context.clone().unwrap_or_default();
         let start_ts = TimeStamp(message.start_version);

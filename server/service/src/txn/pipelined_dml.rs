@@ -16,6 +16,7 @@ use shard::TxnMessage;
 
 impl Request {
     pub(crate) async fn kv_flush(&mut self, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
+        super::check_is_set("start_ts", message.start_ts)?;
         super::check_primary(&message.primary_key)?;
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let raises_max_ts_to = command::flush_read_ts(&message);

@@ -88,12 +88,12 @@ impl Request {
         let written = self.account.measure_write(&changes);
         let writing = shard::start_write(&shard, context, changes, options).await?;
         self.account.charge_write(written);
-        drop(pass);
         let replaced =
             if shard.ctx.config.is_injected(InjectedBug::ReplacedMemoryLockNotRemoved) { Vec::new() } else { replaced };
         let lock_shard = shard.clone();
         let completion = async move {
             let done = writing.wait().await;
+            drop(pass);
             if matches!(done, Ok(_) | Err(RegionError::Undetermined)) {
                 remove_memory_locks(&lock_shard, region, &replaced);
             }

@@ -26,6 +26,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let key = message.key;
         self.check_txn(&context, [&key])?;
+        super::check_is_set("version", message.version)?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
         let read = self.snapshot_at(&context, &options, || ranges_of(std::slice::from_ref(&key))).await?;
         self.service.concurrency.check(&key, &options)?;
@@ -74,6 +75,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let keys = self.pool_dropped(message.keys);
         self.in_slices(&keys, |keys| self.check_txn(&context, keys)).await?;
+        super::check_is_set("version", message.version)?;
         let options = self.get_options(&context, message.version, message.need_commit_ts);
         let read = self.snapshot_at(&context, &options, || ranges_of(&keys)).await?;
         let mut lock_checks = self.service.concurrency.check_each(&keys, &options);
@@ -168,6 +170,7 @@ impl Request {
         };
         self.background = self.service.background_limit(&context);
         self.check_txn_range(&context, &start, &end)?;
+        super::check_is_set("version", message.version)?;
         let options = self.read_options(&context, message.version);
         let range = || vec![kv::KeyRange { start_key: start.clone(), end_key: end.clone() }];
         let mut read = self.snapshot_at(&context, &options, range).await?;
@@ -185,7 +188,8 @@ impl Request {
         self.service.concurrency.check_range(lower, upper, &options)?;
         self.attach_runs(&mut read, RunKind::Txn, (lower, upper));
         let range = (lower.to_vec(), upper.to_vec());
-        let scanner = self.run_scan(&read, TxnScanner { scan, error: None }, 0).await?;
+        let skips_raw_keys = context.request_source != proto::command::DIRECT_SOURCE;
+        let scanner = self.run_scan(&read, TxnScanner { scan, error: None, skips_raw_keys }, 0).await?;
         self.record_run_usage(&read, RunKind::Txn, scanner.scan.run_usage());
         gc_horizon::check_read(&read, options.ts, [range])?;
         if let Some(error) = scanner.error {

@@ -11,6 +11,7 @@ use mvcc::txn::{LocksByKey, Plan, Planned, Reader, TimeStamp, TxnError, Waiter, 
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::finish::Finish;
+use super::max_ts::{self, Lead};
 use super::propose::{Proposal, written_locks};
 use super::{encode_all, fault, is_storable, reader};
 use crate::raw::write::allow_on_full_disk;
@@ -26,7 +27,7 @@ use shard::{InjectedBug, LatchSet, RegionError, RegionStatus, WriteIntent};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The scheduling parameters of a command.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Job {
     pub(super) context: Context,
     /// The user keys to latch.
@@ -49,6 +50,8 @@ pub(super) struct Job {
     pub(super) wait: Option<WaitOptions>,
     /// Whether the command takes only pessimistic locks and may respond before they are applied.
     pub(super) is_pipelined: bool,
+    /// Whether the command also runs in a region that a flashback has closed.
+    pub(super) enters_flashback: bool,
     /// An injected bug.
     pub(super) ignores_max_ts: bool,
 }
@@ -92,6 +95,11 @@ impl Job {
     /// no later async commit or 1PC gets the timestamp of that record.
     pub(super) fn with_rollback_of(self, start_ts: u64) -> Job {
         Job { raises_max_ts_to: TimeStamp(start_ts), stored_ts: TimeStamp(start_ts), ..self }
+    }
+
+    /// Marks the job as a step of lock resolution. Those of Basalt's own resolver run during a flashback, which needs them.
+    pub(super) fn for_resolver(self) -> Job {
+        Job { enters_flashback: self.context.request_source == proto::command::DIRECT_SOURCE, ..self }
     }
 
     /// Creates a job that stores no new value, and is therefore allowed on a full disk.
@@ -179,6 +187,7 @@ impl Request {
             may_commit_txn,
             wait,
             is_pipelined,
+            enters_flashback,
             ignores_max_ts,
         } = *job;
         let (service, count, is_large) = (self.service.clone(), keys.len(), self.are_many(keys.len()));
@@ -192,6 +201,10 @@ impl Request {
         locking_txn.map_or(Ok(()), |start_ts| self.check_snapshot(start_ts))?;
         host.write_permits.record_ts(stored_ts);
         let bug = self.injected_bug(context);
+        let follows_pd = calculates_commit_ts && !fault::commits_ahead_of_pd(bug);
+        if follows_pd && max_ts::needs_estimate(&service, stored_ts) {
+            Box::pin(max_ts::renew_estimate(&service)).await;
+        }
         let encode = move || {
             let encoded = encode_all(&keys);
             let latches =
@@ -204,11 +217,12 @@ impl Request {
         let region = RegionId(context.region_id);
         let pass = service.fences.enter(region, &encoded).await?;
         let started = executor::now();
-        let (read, (batch, output), met_stored_lock) = loop {
+        let read_ts = if enters_flashback { TimeStamp::ZERO } else { TimeStamp::MAX };
+        let (read, (batch, mut output), met_stored_lock) = loop {
             if must_sync {
                 concurrency.sync(host, region).await?;
             }
-            let (shard, read) = self.leader_snapshot(context).await?;
+            let (shard, read) = self.leader_snapshot_at(context, read_ts).await?;
             let status = shard.region_status(region);
             concurrency.update_max_ts(raises_max_ts_to);
             let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&*encoded));
@@ -258,6 +272,10 @@ impl Request {
         };
         let max_ts = if ignores_max_ts { TimeStamp::ZERO } else { concurrency.max_ts() };
         host.write_permits.record_ts(max_ts);
+        let lead = if follows_pd { Lead::of(&service, stored_ts) } else { Lead::Harmless };
+        if lead == Lead::Ahead {
+            output.fall_back();
+        }
         // Readers see the memory locks from the moment at which `max_ts` was read until the write completes, so none
         // misses a commit at or below its timestamp. With few keys, `for_keys` does not suspend.
         let shows_locks = bug != Some(InjectedBug::PrewriteSkipsMemoryLocks);
@@ -274,8 +292,16 @@ impl Request {
         };
         let (locks, mut planned) = self.for_keys(count, finish).await;
         let Plan { changes, in_memory, released } = std::mem::take(&mut planned.plan);
-        let _guard = batch_guard.or_else(|| shows_locks.then(|| concurrency.insert_locks(&in_memory)));
-        if !changes.is_empty() {
+        let guard = batch_guard.or_else(|| shows_locks.then(|| concurrency.insert_locks(&in_memory)));
+        let confirmation = (lead == Lead::Unconfirmed && (!changes.is_empty() || context.is_retry_request))
+            .then(|| executor::spawn_local(Class::Foreground, max_ts::confirm(service.clone(), region, max_ts)));
+        if changes.is_empty() {
+            latch_guard.release().await;
+        } else if read.region.is_in_flashback {
+            let (shard, flashback) = (self.shard(context)?, TimeStamp(read.region.flashback_start_ts));
+            Box::pin(shard::admin::write_flashback(&shard, context, flashback, changes, self.deadline)).await?;
+            latch_guard.release().await;
+        } else {
             let proposal = Proposal {
                 // Write only in the snapshot's term. Otherwise another leader may have written since the read.
                 term: (bug != Some(InjectedBug::TxnSkipsTermCheck)).then_some(read.term),
@@ -292,8 +318,10 @@ impl Request {
                 pass,
             };
             self.propose(proposal).await?;
-        } else {
-            latch_guard.release().await;
+        }
+        drop(guard);
+        if let Some(confirmation) = confirmation {
+            confirmation.await?;
         }
         Ok(RunResult::Done(planned))
     }

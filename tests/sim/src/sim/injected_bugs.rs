@@ -124,6 +124,11 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
             &[Transactions, Tables, ChangeFeeds]
         }
         InjectedBug::ResolverMayDrift => &[Transactions, CarelessClient],
+        InjectedBug::OutcomesUnchecked
+        | InjectedBug::CommitAheadOfPd
+        | InjectedBug::RangeDeleteIgnoresKind
+        | InjectedBug::SharedStartTsAccepted => &[Tables, CarelessClient],
+        InjectedBug::FlashbackRollsBackAll => &[Tables, Flashback, CarelessClient],
         InjectedBug::FeedIgnoresRawWrites => &[ApiV2, Raw, ChangeFeeds],
         InjectedBug::FeedIgnoresFlashback => &[Tables, Flashback, ChangeFeeds],
         InjectedBug::LogCheckpointAfterBuffer

@@ -120,7 +120,10 @@ impl Table {
             0..=2 if has(Feature::Imports) => self.import().await,
             // A flashback replaces any other in its region, so only one owner runs them.
             3 | 21 if has(Feature::Flashback) && self.number == 0 => {
-                self.flash_back().await;
+                match has(Feature::CarelessClient) {
+                    true => Box::pin(self.flash_back_over_lock()).await,
+                    false => self.flash_back().await,
+                }
                 drop(self.scan(self.timestamp().await, None).await);
             }
             4 if has(Feature::DestroyRange) && self.client.one_in(2) => self.drop_table().await,

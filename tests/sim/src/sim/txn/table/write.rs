@@ -57,6 +57,25 @@ impl Table {
             .for_each(|(key, value)| self.rows.borrow_mut().record(key, commit_ts, [value].into(), true));
     }
 
+    /// Flashes back while the last row still has the lock of a committed transaction, which must survive.
+    pub(super) async fn flash_back_over_lock(&self) {
+        let _hold = self.holds().hold();
+        let (start_ts, value) = (self.timestamp().await, self.draw_value());
+        let keys = [0, super::ROWS - 1].map(|row| self.key(row));
+        let put = |key: &Bytes| kv::Mutation { key: key.clone(), value: value.clone(), ..Default::default() };
+        if self.prewrite(start_ts, &keys, put).await.is_err() {
+            return self.finish(start_ts, None, &keys).await;
+        }
+        let commit_ts = self.timestamp().await;
+        self.finish(start_ts, Some(commit_ts), &keys[..1]).await;
+        for key in &keys {
+            self.rows.borrow_mut().record(key.clone(), commit_ts, [Some(value.clone())].into(), true);
+        }
+        Box::pin(self.flash_back()).await;
+        self.finish(start_ts, Some(commit_ts), &keys).await;
+        keys.iter().for_each(|key| self.history.feeds.expect(key, commit_ts, Some(value.clone())));
+    }
+
     /// Returns the commit timestamp, or `None` after a rollback.
     async fn commit_in_one_phase(&self, start_version: u64, mutations: Vec<kv::Mutation>) -> Option<u64> {
         let key = mutations[0].key.clone();

@@ -1,0 +1,84 @@
+//! Runs the commands that finish locks for a client, which may be wrong about their transactions.
+//!
+//! ```text
+//!  command ─▶ outcomes known? ── yes ─▶ write, or refuse
+//!     ▲              │ no
+//!     └── ask the primaries, without latches
+//! ```
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use executor::PoolDrop;
+use futures_util::future::try_join_all;
+use mvcc::txn::command::{self, Outcomes};
+use mvcc::txn::{Plan, Planned, Reader, TimeStamp, TxnError};
+use proto::command::DIRECT_SOURCE;
+use proto::kvrpcpb::{self as kv, Context, RequestOrigin};
+
+use super::scheduler::Job;
+use crate::LockResolver;
+use crate::request::Request;
+use crate::types::response::{CommandError, Outcome};
+use engine::RegionView;
+use shard::{InjectedBug, RegionError};
+
+impl Request {
+    /// Returns whether the caller is known to ask the primaries itself.
+    pub(super) fn is_trusted(&self, context: &Context) -> bool {
+        use InjectedBug::{AsyncCommitRollbackSkipsSecondaryCheck, OutcomesUnchecked, ResolveLockRollsBackCommitted};
+        context.request_origin() == RequestOrigin::TiDb
+            || context.request_source == DIRECT_SOURCE
+            || matches!(
+                self.injected_bug(context),
+                Some(OutcomesUnchecked | ResolveLockRollsBackCommitted | AsyncCommitRollbackSkipsSecondaryCheck)
+            )
+    }
+
+    /// Like [`command`](Self::command), but fails if `work` would contradict the outcome of a transaction.
+    pub(super) async fn finishing_command<A: Send + 'static>(
+        &mut self,
+        job: Job,
+        work: impl Fn(&Reader<'_, RegionView>) -> Result<Planned<A>, TxnError> + Send + Sync + 'static,
+    ) -> Outcome<A> {
+        let work = Arc::new(PoolDrop::new(self.are_many(job.keys.len()), work));
+        let (is_trusted, mut outcomes) = (self.is_trusted(&job.context), Outcomes::new());
+        loop {
+            let (work, known) = (work.clone(), outcomes.clone());
+            let checked = move |reader: &Reader<'_, RegionView>| {
+                let Planned { plan, response } = work(reader)?;
+                let unknown = if is_trusted { Vec::new() } else { command::check_outcomes(reader, &plan, &known)? };
+                Ok(match unknown.is_empty() {
+                    true => Planned { plan, response: Ok(response) },
+                    false => Planned { plan: Plan::default(), response: Err(unknown) },
+                })
+            };
+            match self.command(job.clone(), checked).await? {
+                Ok(response) => return Ok(response),
+                Err(unknown) => outcomes.extend(Box::pin(self.decide(&job.context, unknown)).await?),
+            }
+        }
+    }
+
+    async fn decide(&self, context: &Context, locks: Vec<kv::LockInfo>) -> Outcome<Outcomes> {
+        let resolver = self.lock_resolver()?;
+        let decide = async |lock: kv::LockInfo| {
+            let txn = (TimeStamp(lock.lock_version), lock.primary_lock.clone());
+            resolver.clone().decide(lock).await.map(|commit_ts| (txn, TimeStamp(commit_ts)))
+        };
+        let decided = try_join_all(locks.into_iter().map(decide)).await;
+        Ok(decided.map_err(|reason| self.undecided(context, &reason))?.into_iter().collect())
+    }
+
+    pub(super) fn lock_resolver(&self) -> Outcome<Rc<dyn LockResolver>> {
+        let resolver = self.service.lock_resolver.get().cloned();
+        resolver.ok_or_else(|| CommandError::Request("the node resolves no locks".into()))
+    }
+
+    /// Returns the error for a failure of the resolver. If this node cannot reach PD, the region's leader moves.
+    pub(super) fn undecided(&self, context: &Context, reason: &str) -> CommandError {
+        self.service.require_pd(context.region_id.into());
+        let reason = format!("the outcome of a transaction is unknown: {reason}");
+        RegionError::ServerIsBusy { reason, backoff_ms: 100 }.into()
+    }
+}
