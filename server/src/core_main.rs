@@ -91,6 +91,8 @@ async fn run_shards(
     let counter = executor::spawn_local(Class::Raft, disk_monitor::count_unflushed(node.clone(), host.clone()));
     let ticker = executor::spawn_local(Class::Raft, tick(node.clone(), host.clone()));
     let splitter = executor::spawn_local(Class::Background, shard::admin::split_hot_regions(host.clone()));
+    let pd = coordinator.as_ref().and_then(|coordinator| coordinator.pd().ok());
+    let clock_votes = pd.map(|pd| crate::pd::time::start(pd, host.node.resources.clone()));
     let dispatcher = dispatch::start(node, &host, coordinator.as_ref(), mailbox);
     if let Some(coordinator) = &coordinator {
         coordinator.attach(host.clone());
@@ -116,6 +118,7 @@ async fn run_shards(
     shutdown::drain(node, core, &dispatcher, &mut commands).await;
     ticker.cancel();
     counter.cancel();
+    clock_votes.into_iter().for_each(executor::Task::cancel);
     policy_follower.into_iter().for_each(executor::Task::cancel);
     dispatcher.max_ts_sync.cancel();
     for shard in host.shards() {
@@ -171,7 +174,7 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
     let mut slow_for = Duration::ZERO;
     loop {
-        node.source.tick(executor::unix_time().seconds());
+        node.source.tick(shard::read::cluster_time(&host.node.resources).erasable_until());
         let shards = host.shards();
         let raft_tick = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.ctx.config.tick).min();
         let tick = raft_tick.unwrap_or(SECOND);

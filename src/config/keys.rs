@@ -492,6 +492,10 @@ keys! {
     /// disables it, and the maximum is 3/4 of the block cache. Default: 1/2 of the block cache.
     #[key("basalt.range-cache", "size", online)]
     range_cache: Option<u64> = None,
+    /// Whether reads without a timestamp, such as raw reads, ask a quorum instead of relying on the leader's lease. That
+    /// costs a round trip, and keeps them right on a machine that can be paused with all of its clocks.
+    #[key("basalt.quorum-reads", "boolean")]
+    quorum_reads: bool = false,
     /// For tests: compares the range cache and the bounds of conflict checks with the stored data before each use, and
     /// stops the node if they differ. It blocks the cores, so latencies rise sharply.
     #[key("basalt.verify-caches", "boolean")]

@@ -171,6 +171,7 @@ impl Sizing {
             ));
         }
         self.shard.verifies_caches = config.verify_caches;
+        self.shard.reads_ask_quorum = config.quorum_reads;
         self.block_cache_bytes = blocks;
         self.shard.row_cache_bytes = rows / shards;
         self.shard.pessimistic.node_bytes_max = locks as usize;

@@ -1,6 +1,6 @@
 //! The TSO client. All waiting callers share one request on one stream.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use futures_channel::oneshot;
 use proto::pdpb::{TsoRequest, TsoResponse};
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use crate::PdClientError;
 use crate::client::{ATTEMPTS_MAX, BACKOFF_MIN, Inner, back_off, check_header};
 use crate::members::Route;
+use crate::{PdClient, PdClientError};
 
 /// Maximum timestamps per request, well below the 2^18 logical values of one millisecond.
 const BATCH_MAX: u32 = 65_536;
@@ -20,11 +20,14 @@ const WAITING_MAX: usize = 65_536;
 /// An idle stream is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
+type Observer = Box<dyn Fn(u64, Duration)>;
+
 /// Callers that wait for timestamps.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: RefCell<VecDeque<Waiter>>,
     wake: executor::Notify,
+    observer: OnceCell<Observer>,
 }
 
 struct Waiter {
@@ -91,6 +94,14 @@ struct Stream {
     responses: Inbound<TsoResponse>,
 }
 
+impl PdClient {
+    /// Calls `observe` with each timestamp that arrives and the duration of its request, before any caller gets it. A
+    /// client takes one observer.
+    pub fn observe_timestamps(&self, observe: impl Fn(u64, Duration) + 'static) {
+        assert!(self.0.tso.observer.set(Box::new(observe)).is_ok(), "the client has an observer already");
+    }
+}
+
 /// Serves the queue for the lifetime of the client.
 pub(super) async fn run(inner: Rc<Inner>) {
     let mut stream = None;
@@ -102,8 +113,12 @@ pub(super) async fn run(inner: Rc<Inner>) {
             }
             continue;
         }
+        let sent = executor::now();
         match fetch(&inner, batch.count, &mut stream).await {
-            Ok(largest) => batch.complete(largest),
+            Ok(largest) => {
+                inner.tso.observer.get().iter().for_each(|observe| observe(largest, executor::now().since(sent)));
+                batch.complete(largest);
+            }
             Err(error) => batch.fail(&error),
         }
     }

@@ -26,37 +26,56 @@ pub fn thread_cpu_time() -> Duration {
     if sim::active() { Duration::ZERO } else { Duration::from_nanos(read_clock(libc::CLOCK_THREAD_CPUTIME_ID)) }
 }
 
-/// A reading of two clocks, for leases. While they agree within the drift allowance, neither has been stopped, slewed
-/// or stepped. See [`Clocks::within`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A reading of the machine's clocks, for leases. While they agree within the drift allowance, none has been stopped,
+/// slewed or stepped without the others. See [`Clocks::within`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
     /// `CLOCK_BOOTTIME`, which keeps running while the machine is suspended.
     pub boottime: Instant,
     /// `CLOCK_MONOTONIC_RAW`, which time synchronization does not slew.
     pub monotonic_raw: Instant,
+    /// `CLOCK_REALTIME`, the only one that a host sets right after it has paused a virtual machine.
+    pub wall: UnixTime,
 }
 
 impl Clocks {
-    /// The drift allowance is the `limit` of `within` divided by this. It tolerates a preemption between the readings
-    /// of the two clocks, but not a suspended machine.
-    const DRIFT_DIVISOR: u32 = 20;
+    /// The drift allowance is the length of the lease divided by this. It tolerates a preemption between the readings
+    /// of the clocks, but not a paused machine.
+    const DRIFT_DIVISOR: i64 = 20;
 
-    /// Returns whether both clocks show less than `limit` since `earlier` and agree within the drift allowance. If they
-    /// disagree, the result is false, so that the caller renews its lease.
+    /// Returns whether all clocks show less than `limit` since `earlier`, and [agree](Self::agree). If they disagree,
+    /// the result is false, so that the caller renews its lease.
+    #[inline]
     pub fn within(self, limit: Duration, earlier: Clocks) -> bool {
-        let (boottime, raw) = (self.boottime.since(earlier.boottime), self.monotonic_raw.since(earlier.monotonic_raw));
-        boottime.max(raw) < limit && boottime.abs_diff(raw) <= limit / Clocks::DRIFT_DIVISOR
+        self.elapsed(earlier).1 < limit.as_nanos() as i64 && self.agree(limit, earlier)
+    }
+
+    /// Returns whether the clocks show the same time since `earlier`, within the drift allowance of a `lease`.
+    #[inline]
+    pub fn agree(self, lease: Duration, earlier: Clocks) -> bool {
+        let (least, most) = self.elapsed(earlier);
+        most.saturating_sub(least) <= lease.as_nanos() as i64 / Clocks::DRIFT_DIVISOR
+    }
+
+    /// Returns the least and the most nanoseconds that any clock shows since `earlier`.
+    #[inline]
+    fn elapsed(self, earlier: Clocks) -> (i64, i64) {
+        let boottime = self.boottime.0.wrapping_sub(earlier.boottime.0).cast_signed();
+        let raw = self.monotonic_raw.0.wrapping_sub(earlier.monotonic_raw.0).cast_signed();
+        let wall = self.wall.0.wrapping_sub(earlier.wall.0).cast_signed();
+        (boottime.min(raw).min(wall), boottime.max(raw).max(wall))
     }
 }
 
-/// Reads the clocks for leases. Costs two vDSO calls, about 50 ns in total.
+/// Reads the clocks for leases. Costs three vDSO calls.
 pub fn clocks() -> Clocks {
     if sim::active() {
-        return Clocks { boottime: sim::boottime(), monotonic_raw: sim::now() };
+        return Clocks { boottime: sim::boottime(), monotonic_raw: sim::now(), wall: sim::unix_time() };
     }
     Clocks {
         boottime: Instant(read_clock(libc::CLOCK_BOOTTIME)),
         monotonic_raw: Instant(read_clock(libc::CLOCK_MONOTONIC_RAW)),
+        wall: UnixTime(read_clock(libc::CLOCK_REALTIME)),
     }
 }
 

@@ -46,6 +46,7 @@ pub(super) async fn report_min_resolved_ts(
     // The cluster's minimum never decreases. A store without leaders reports the largest number.
     let ts = base::TimeStamp(request.min_resolved_ts);
     if !ts.is_max() && ts.millis() > leader_state.peek().timestamp_bound() {
+        leader_state.doubt_lease();
         let header = leader_state.error(ErrorType::Unknown, format!("the resolved timestamp {} is ahead of PD", ts.0));
         return Ok(ReportMinResolvedTsResponse { header });
     }

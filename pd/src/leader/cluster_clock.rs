@@ -1,49 +1,101 @@
-//! The cluster time: the PD leader's wall-clock time, adjusted so that it never goes backwards or stops. Timestamps and
-//! TTLs use it, so a backward step of the wall clock neither stalls timestamps nor extends TTLs.
+//! The cluster time: the PD leader's wall-clock time, adjusted so that it never goes backwards or stops, and takes a
+//! long step forward only with most of the stores' clocks. Timestamps and TTLs use it, so one wrong clock neither stalls
+//! timestamps nor ends a TTL.
 
+use super::clock_votes::ClockVotes;
 use crate::clock::{SteadyClock, Step, lease_now};
 use crate::metrics::{PdMetrics, add};
-use base::UnixTime;
-use std::cell::RefCell;
+use base::{Instant, UnixTime};
+use pd_core::state::State;
+use proto::Watermarks;
+use proto::metapb::StoreState;
+use proto::rpc::CallContext;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 /// A new leader warns if the cluster time is this far ahead of its wall clock. Smaller offsets are normal after
 /// repeated elections, because each leader starts at the previous leader's TSO upper bound.
 const OFFSET_WARN_THRESHOLD: Duration = Duration::from_secs(30);
+/// For how long after the start of a term timestamps may wait for the stores to confirm a downtime.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct ClusterClock {
     clock: RefCell<SteadyClock>,
+    votes: RefCell<ClockVotes>,
+    started: Instant,
+    /// Whether the start of the term is over.
+    is_settled: Cell<bool>,
+    /// An injected bug.
+    trusts_own_clock: bool,
     metrics: Rc<PdMetrics>,
 }
 
 impl ClusterClock {
     /// Creates the clock of a term, starting no earlier than the durable TSO upper bound.
-    pub(super) fn resume(bound_ms: u64, metrics: Rc<PdMetrics>) -> ClusterClock {
-        let clock = SteadyClock::new(from_millis(bound_ms), lease_now(), executor::unix_time());
+    pub(super) fn resume(state: &State, trusts_own_clock: bool, metrics: Rc<PdMetrics>) -> ClusterClock {
+        let (bound, now, wall) = (from_millis(state.timestamp_bound()), lease_now(), executor::unix_time());
+        let mut stores = state.stores();
+        stores.retain(|store| store.state() != StoreState::Tombstone);
+        // A new cluster has no other clock to ask.
+        let start = if stores.is_empty() || bound.0 == 0 { bound.max(wall) } else { bound };
+        let votes = ClockVotes::new(offset_of(start, now), stores.iter().map(|store| store.id), now);
+        let clock = SteadyClock::new(start, now, wall);
         if clock.offset() >= OFFSET_WARN_THRESHOLD {
             tracing::warn!(
                 by = ?clock.offset(),
                 "the wall clock is behind the cluster's timestamps, which run slower until it catches up; check time synchronization"
             );
         }
-        ClusterClock { clock: RefCell::new(clock), metrics }
+        let (clock, votes) = (RefCell::new(clock), RefCell::new(votes));
+        ClusterClock { clock, votes, started: now, is_settled: Cell::new(false), trusts_own_clock, metrics }
+    }
+
+    /// Records the wall clock in the metadata of a store's request. A store that reports none agrees with the leader.
+    pub(crate) fn record_store(&self, store: u64, cx: &CallContext) {
+        let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
+        let (now, wall) = (lease_now(), executor::unix_time());
+        let theirs = reported.map_or(wall, |(_, millis): (Watermarks, u64)| from_millis(millis));
+        if self.votes.borrow_mut().record(store, offset_of(theirs, now), offset_of(wall, now), now) {
+            let ahead_seconds = theirs.seconds().cast_signed() - wall.seconds().cast_signed();
+            tracing::warn!(store, ahead_seconds, "a store's wall clock differs from PD's; check time synchronization");
+        }
+    }
+
+    /// Waits a moment at the start of a term, if the stores have yet to confirm a downtime. The timestamps from before
+    /// their reports are as old as the downtime is long, so the locks that carry them would expire at once.
+    pub(super) async fn settle(&self) {
+        while !self.is_settled.get() {
+            let now = lease_now();
+            let awaits_stores = self.votes.borrow().awaits_stores(offset_of(executor::unix_time(), now));
+            if awaits_stores && now.since(self.started) < CONFIRMATION_WAIT {
+                executor::sleep(CONFIRMATION_POLL_INTERVAL).await;
+            } else {
+                self.is_settled.set(true);
+            }
+        }
     }
 
     /// Returns the cluster time. Logs and counts a step of the wall clock since the last call.
     pub(crate) fn now(&self) -> UnixTime {
-        let mut clock = self.clock.borrow_mut();
-        match clock.advance(lease_now(), executor::unix_time()) {
+        let (mut clock, now, wall) = (self.clock.borrow_mut(), lease_now(), executor::unix_time());
+        let reference =
+            UnixTime(now.0.saturating_add_signed(self.votes.borrow_mut().reference(offset_of(wall, now), now)));
+        match clock.advance(now, wall, if self.trusts_own_clock { wall } else { reference }) {
             Some(Step::Backward(by)) => {
                 add(&self.metrics.clock_steps_backward_total, 1);
                 tracing::warn!(
                     ?by,
-                    "the wall clock stepped back; timestamps run slower until it catches up; check time synchronization"
+                    "the wall clock stepped back; timestamps may run slower until it catches up; check time synchronization"
                 );
             }
             Some(Step::Forward(by)) => {
                 add(&self.metrics.clock_steps_forward_total, 1);
-                tracing::warn!(?by, "the wall clock stepped forward; locks and service safe points may expire early");
+                tracing::warn!(
+                    ?by,
+                    "the wall clock stepped forward; timestamps follow by more than a minute only if most stores' clocks agree"
+                );
             }
             None => {}
         }
@@ -58,7 +110,12 @@ impl ClusterClock {
 
     pub(super) fn raise(&self, millis: u64) {
         self.clock.borrow_mut().raise(from_millis(millis));
+        self.votes.borrow_mut().raise(offset_of(from_millis(millis), lease_now()));
     }
+}
+
+fn offset_of(time: UnixTime, now: Instant) -> i64 {
+    i64::try_from(time.0).unwrap_or(i64::MAX).saturating_sub_unsigned(now.0)
 }
 
 fn from_millis(millis: u64) -> UnixTime {

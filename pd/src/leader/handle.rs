@@ -12,13 +12,13 @@ use super::stores::Stores;
 use super::streams::Streams;
 use super::tso::TsoAllocator;
 use super::unsafe_recovery::UnsafeRecovery;
-use crate::clock::lease_now;
+use crate::clock::LeaseWatch;
 use crate::config::PdConfig;
 use crate::metrics::PdMetrics;
 use crate::signal::Signal;
 use base::ClusterId;
 use executor::Notify;
-use pd_core::raft::LeaseState;
+use pd_core::raft::{Lease, LeaseState};
 use pd_core::schedule::{ScheduleConfig, Scheduler};
 use pd_core::state::State;
 use proto::etcdserverpb;
@@ -75,6 +75,7 @@ pub(crate) struct LeaderState {
     state: Rc<RefCell<State>>,
     /// The Raft leader lease, which is unrelated to etcd's leases.
     lease_state: Rc<Cell<LeaseState>>,
+    lease_watch: LeaseWatch,
     stopping: Cell<bool>,
 }
 
@@ -87,7 +88,8 @@ impl LeaderState {
         super::initial_keyspaces::create(&config.initial_keyspaces, &mut state);
         let tso = TsoAllocator::resume(state.timestamp_bound());
         tso.withhold(state.is_awaiting_store());
-        let clock = ClusterClock::resume(state.timestamp_bound(), Rc::clone(&context.metrics));
+        let clock = ClusterClock::resume(&state, config.faults.trusts_own_clock, Rc::clone(&context.metrics));
+        let lease_length = Lease::max_duration(config.raft_tick, config.raft_election_ticks);
         let stores = Stores::resume(&state.stores(), clock.now());
         let scheduling = Scheduling::new(&config, &mut state, executor::now());
         let state = Rc::new(RefCell::new(state));
@@ -109,6 +111,7 @@ impl LeaderState {
             scheduling,
             unsafe_recovery: UnsafeRecovery::default(),
             lease_state: context.lease_state,
+            lease_watch: LeaseWatch::new(lease_length, executor::clocks()),
             stopping: Cell::new(false),
         }
     }
@@ -120,12 +123,22 @@ impl LeaderState {
 
     /// Returns whether this member is the leader and its lease is valid.
     pub(crate) fn is_serving(&self) -> bool {
-        !self.stopping.get() && !self.proposals.is_closed() && self.lease_state.get().is_valid(lease_now())
+        !self.stopping.get() && !self.proposals.is_closed() && self.has_lease()
     }
 
     /// Returns whether this member leads, but its lease has run out. The next renewal may restore it.
     pub(crate) fn has_lease_lapsed(&self) -> bool {
-        !self.stopping.get() && !self.proposals.is_closed() && !self.lease_state.get().is_valid(lease_now())
+        !self.stopping.get() && !self.proposals.is_closed() && !self.has_lease()
+    }
+
+    fn has_lease(&self) -> bool {
+        self.lease_state.get().is_valid(self.lease_watch.now(executor::clocks()))
+    }
+
+    /// Ends the lease until its next renewal, because a store knows of a timestamp that this leader has not issued. The
+    /// machine may have been paused with all of its clocks.
+    pub(crate) fn doubt_lease(&self) {
+        self.lease_watch.doubt(executor::clocks());
     }
 
     /// Waits out a short lapse of the lease, such as after a retransmission. "Not leader" would cost a client a

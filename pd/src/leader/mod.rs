@@ -5,6 +5,7 @@
 //! is its method. What involves several is a function over the handle, in the module of the owner that it changes.
 //! Other tasks run at each await, so no borrow is held across one.
 
+mod clock_votes;
 mod cluster_clock;
 pub(crate) mod etcd_leases;
 pub(crate) mod findings;

@@ -13,6 +13,7 @@ use base::CoreId;
 use bytes::Bytes;
 use futures_util::lock::Mutex;
 use proto::{kvrpcpb, metapb};
+use shard::read::{TimeBounds, cluster_time};
 use shard::{CoreHost, DestroyedRange as Range, NodeResources};
 
 use crate::{Node, state_file};
@@ -112,6 +113,11 @@ fn is_recent(range: &Range, now_s: u64) -> bool {
     now_s.saturating_sub(range.destroyed_at_s) < RETENTION_S
 }
 
+fn time_bounds(host: &CoreHost) -> TimeBounds {
+    let unchecked = || TimeBounds { earliest: 0, latest: executor::unix_time().seconds() };
+    cluster_time(&host.node.resources).now().unwrap_or_else(unchecked)
+}
+
 /// Reads the stored ranges. Call it before any shard can send a snapshot.
 pub(crate) async fn load(node: &Node, resources: &NodeResources) {
     let ranges: Vec<Range> = state_file::load_encrypted(&node.config.data_dir.join(FILE), node.config.encryption())
@@ -131,7 +137,10 @@ async fn with_ranges<T: Send + 'static>(
     let node = node.clone();
     let on_core_0 = async move |host: Rc<CoreHost>| {
         let mut current = node.destroyed_ranges.0.lock().await;
-        current.forget_old(executor::unix_time().seconds());
+        let now = cluster_time(&host.node.resources).now();
+        if let Some(now) = now.filter(|now| now.latest - now.earliest < AHEAD_MAX_S) {
+            current.forget_old(now.earliest);
+        }
         let result = work(&mut current);
         if !current.is_saved {
             host.node.resources.destroyed_ranges.publish(&current.ranges);
@@ -151,16 +160,16 @@ pub(crate) async fn record_destruction(
     (start, end): (&Bytes, &Bytes),
     destroyed_ts: u64,
 ) -> bool {
-    let destroyed_at_s = executor::unix_time().seconds();
+    let destroyed_at_s = time_bounds(host).latest;
     let range = Range { start_key: shard::hex(start), end_key: shard::hex(end), destroyed_at_s, destroyed_ts };
     record_ranges(node, host, vec![range]).await
 }
 
 /// Records ranges with the times of their requests. Returns `false` if the node is stopping.
 pub(crate) async fn record_ranges(node: &Arc<Node>, host: &CoreHost, mut new: Vec<Range>) -> bool {
-    let now_s = executor::unix_time().seconds();
-    new.retain(|range| is_recent(range, now_s));
-    new.iter_mut().for_each(|range| range.destroyed_at_s = range.destroyed_at_s.min(now_s));
+    let now = time_bounds(host);
+    new.retain(|range| is_recent(range, now.earliest));
+    new.iter_mut().for_each(|range| range.destroyed_at_s = range.destroyed_at_s.min(now.latest));
     with_ranges(node, host, move |ranges| ranges.add(new)).await.is_some()
 }
 

@@ -68,7 +68,7 @@ pub(crate) fn on_pd_recovered(coordinator: &Coordinator) {
 
 /// Sends a store heartbeat once per period, and also after a reconnect, on a disk usage change and at shutdown.
 pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinator>, start_timestamp: u64) {
-    let mut since = executor::unix_time().seconds();
+    let mut since = executor::now();
     if coordinator.disk.get().is_none() {
         let _ = executor::timeout(FIRST_POLL_WAIT, coordinator.wake_store_heartbeat.notified()).await;
     }
@@ -76,10 +76,11 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
         // The last poll's result, because a heartbeat must not wait for the disk.
         let space = coordinator.disk.get().map(|report| report.space).unwrap_or_default();
         // PD divides by the interval.
-        let now = executor::unix_time().seconds().max(since + 1);
+        let seconds = (executor::now().since(since) + Duration::from_millis(500)).as_secs().max(1);
+        let end = executor::unix_time().seconds().max(seconds);
         let (Ok(pd), Ok(host)) = (coordinator.pd(), coordinator.host()) else { return };
-        let stats = store_stats(&node, &coordinator, host.node.store.0, start_timestamp, (since, now), space);
-        since = now;
+        let stats = store_stats(&node, &coordinator, host.node.store.0, start_timestamp, (end - seconds, end), space);
+        since = executor::now();
         let report = coordinator.recovery.report();
         let reported = report.as_ref().map(|report| report.step);
         match pd.store_heartbeat(stats, report).await {

@@ -7,4 +7,5 @@ pub(crate) mod notices;
 pub(crate) mod policy;
 pub(crate) mod resolved_ts;
 pub(crate) mod resource_groups;
+pub(crate) mod time;
 pub(crate) mod watermarks;

@@ -7,6 +7,7 @@ use base::{Instant, StoreId};
 use proto::{disk_usage, metapb};
 use raftstore::RoundTrip;
 
+use crate::beacon::cluster_time::ClockOffset;
 use crate::beacon::log_latency::is_much_slower;
 use crate::beacon::promises::Promises;
 
@@ -67,6 +68,8 @@ pub(super) struct Link {
     /// The typical duration of the store's log writes, if it has had enough of them.
     pub(super) log_latency: Option<Duration>,
     pub(super) lacks_pd: Option<bool>,
+    /// The store's wall clock, if its last beacon had it.
+    pub(super) clock: Option<ClockOffset>,
 }
 
 /// The links to all known stores.

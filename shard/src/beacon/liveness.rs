@@ -16,6 +16,7 @@ use prost::Message as _;
 use proto::metapb;
 use proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 
+use crate::beacon::cluster_time::{ClockOffset, ClusterTime, LeaseTime};
 use crate::beacon::links::{Link, Links, RemoteShard, Session};
 use crate::beacon::log_latency::{LogLatency, LogWrites};
 use crate::beacon::promises::{Renewal, Update};
@@ -69,7 +70,10 @@ struct Beacon {
 
 /// A node's side of the beacons, shared by its shards.
 #[derive(Default)]
-pub(crate) struct Liveness(Mutex<State>);
+pub(crate) struct Liveness {
+    state: Mutex<State>,
+    pub(crate) time: ClusterTime,
+}
 
 #[derive(Default)]
 struct State {
@@ -112,7 +116,7 @@ pub(crate) struct LivenessTick {
 
 impl Liveness {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+        self.state.lock()
     }
 
     /// Lets the beacons list `shard`, as hung until its first tick.
@@ -156,6 +160,13 @@ impl Liveness {
         unheard.map(|(store, _)| *store).collect()
     }
 
+    /// Returns the wall clocks of the stores that have sent a beacon within `silence` before `now`.
+    pub(crate) fn store_clocks(&self, silence: Duration, now: Instant) -> Vec<ClockOffset> {
+        let state = self.lock();
+        let heard = state.links.stores.values().filter(|link| now.since(link.received_at) <= silence);
+        heard.filter_map(|link| link.clock).collect()
+    }
+
     /// Adds `change` to the number of cores that get no timestamps from PD.
     pub(crate) fn count_cores_without_pd(&self, change: isize) {
         let mut state = self.lock();
@@ -177,8 +188,9 @@ impl Liveness {
         local.epoch = local.epoch.wrapping_add(u32::from(was_hung)).max(1);
         local.missed_rounds = skipped_ticks.map(|_| 0);
         local.skipped_ticks = skipped_ticks.unwrap_or(0);
+        let time = clocks.map(|clocks| self.time.lease_time(clocks));
         let is_due = now >= state.next_round && !state.links.stores.is_empty();
-        let beacons = if is_due { state.run_round(config, now, clocks) } else { Vec::new() };
+        let beacons = if is_due { state.run_round(config, now, time) } else { Vec::new() };
         let links = state.published.clone();
         drop(state);
         let beacons = beacons.iter().map(|(to, beacon)| (*to, envelope(store, *to, beacon))).collect();
@@ -205,6 +217,8 @@ impl Liveness {
         (link.received_at, link.silent_rounds) = (now, 0);
         link.log_latency = beacon.log_latency_micros.map(Duration::from_micros);
         link.lacks_pd = beacon.lacks_pd;
+        let wall_clock = beacon.promises.as_ref().and_then(Update::wall_clock);
+        link.clock = wall_clock.map(|wall| ClockOffset::new(wall.millis(), now));
         link.skipped_ticks = beacon.skipped_ticks.min(SKIPPED_TICKS_MAX);
         let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
         if is_heard {
@@ -265,7 +279,7 @@ impl State {
     }
 
     /// Counts a round of silence for all shards, publishes the links, and returns the beacons.
-    fn run_round(&mut self, config: &ShardConfig, now: Instant, clocks: Option<Clocks>) -> Vec<(StoreId, Beacon)> {
+    fn run_round(&mut self, config: &ShardConfig, now: Instant, time: Option<LeaseTime>) -> Vec<(StoreId, Beacon)> {
         // A little less than a tick, so that a shard whose ticks jitter runs every round.
         self.next_round = now + config.tick * 9 / 10;
         if self.incarnation == 0 {
@@ -278,7 +292,7 @@ impl State {
         let epochs: Vec<u32> = self.shards.iter_mut().map(count_round).collect();
         let skipped_ticks = self.shards.iter().map(|shard| shard.skipped_ticks).max().unwrap_or(0);
         let runs = |shard: &LocalShard| shard.missed_rounds.is_some_and(|missed| missed <= RENEWING_ROUNDS);
-        let renewal = clocks.map(|clocks| Renewal::new(clocks, self.shards.iter().map(runs).collect()));
+        let renewal = time.map(|time| Renewal::new(time, self.shards.iter().map(runs).collect()));
         self.compare_log_latency();
         let mut beacons = Vec::new();
         for (store, link) in &mut self.links.stores {

@@ -2,6 +2,7 @@
 //!
 //! No core owns it, because a hang of that core would silence the node. Requests read only published copies.
 
+pub(crate) mod cluster_time;
 pub(crate) mod links;
 pub(crate) mod liveness;
 pub(crate) mod log_latency;

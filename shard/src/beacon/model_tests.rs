@@ -6,11 +6,11 @@ mod promises;
 
 use std::sync::Arc;
 
-use base::Instant;
+use base::{Instant, UnixTime};
 use executor::Clocks;
 use loom::thread::spawn;
 
-use super::liveness;
+use super::{cluster_time, liveness};
 use promises::{PromiseRecord, Promises, Renewal};
 
 #[derive(Debug, Default)]
@@ -40,7 +40,8 @@ impl<T> ArcSwap<T> {
 }
 
 fn exchange(leaders: &mut Promises, followers: &mut Promises, now: Instant) {
-    followers.receive(leaders.update(Renewal::new(Clocks { boottime: now, monotonic_raw: now }, vec![true])), now);
+    let clocks = Clocks { boottime: now, monotonic_raw: now, wall: UnixTime(1) };
+    followers.receive(leaders.update(Renewal::new(cluster_time::LeaseTime { clocks, pd_ms: 0 }, vec![true])), now);
     leaders.receive(followers.update(Renewal::default()), now);
 }
 
@@ -54,7 +55,7 @@ fn no_core_starts_a_lease_after_the_time_that_a_withdrawal_returns() {
         exchange(&mut leaders, &mut followers, Instant(10));
         assert!(reader.lease_start(record).is_some());
         let withdrawal = spawn(move || promise.withdraw());
-        let read = spawn(move || reader.lease_start(record).map(|clocks| clocks.boottime));
+        let read = spawn(move || reader.lease_start(record).map(|start| start.clocks.boottime));
         exchange(&mut leaders, &mut followers, Instant(20));
         assert!(read.join().expect("no panic") <= withdrawal.join().expect("no panic"));
     };

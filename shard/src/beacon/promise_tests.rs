@@ -1,8 +1,9 @@
 use std::collections::VecDeque;
 
-use base::{Instant, Prng};
+use base::{Instant, Prng, UnixTime};
 use executor::Clocks;
 
+use super::cluster_time::LeaseTime;
 use super::promises::*;
 
 fn record(region: u64) -> PromiseRecord {
@@ -10,7 +11,8 @@ fn record(region: u64) -> PromiseRecord {
 }
 
 fn renewal(now: u64, shards: [bool; 2]) -> Renewal {
-    Renewal::new(Clocks { boottime: Instant(now), monotonic_raw: Instant(now) }, shards.into())
+    let clocks = Clocks { boottime: Instant(now), monotonic_raw: Instant(now), wall: UnixTime(1) };
+    Renewal::new(LeaseTime { clocks, pd_ms: 0 }, shards.into())
 }
 
 fn exchange(leaders: &mut Promises, followers: &mut Promises, now: u64, shards: [bool; 2]) {
@@ -19,7 +21,7 @@ fn exchange(leaders: &mut Promises, followers: &mut Promises, now: u64, shards: 
 }
 
 fn start(leaders: &Promises, region: u64) -> Option<u64> {
-    leaders.lease_start(record(region)).map(|clocks| clocks.boottime.0)
+    leaders.lease_start(record(region)).map(|start| start.clocks.boottime.0)
 }
 
 #[test]

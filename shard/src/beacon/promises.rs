@@ -16,9 +16,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use base::{Instant, RegionId};
+use base::{Instant, RegionId, UnixTime};
 use executor::Clocks;
 
+use super::cluster_time::LeaseTime;
 use super::{ArcSwap, Mutex};
 
 /// A beacon carries at most this many changes, about 40 KB.
@@ -52,11 +53,24 @@ pub(super) struct Renewal {
     /// For each of the sender's shards, whether its Raft loop turns.
     #[prost(bool, repeated, tag = "3")]
     shards: Vec<bool>,
+    /// 0 from release 0.4.0, which also drops this field and the next from the renewals that it confirms.
+    #[prost(fixed64, tag = "4")]
+    wall: u64,
+    #[prost(uint64, tag = "5")]
+    pd_ms: u64,
 }
 
 impl Renewal {
-    pub(super) fn new(now: Clocks, shards: Vec<bool>) -> Renewal {
-        Renewal { boottime: now.boottime.0, monotonic_raw: now.monotonic_raw.0, shards }
+    pub(super) fn new(LeaseTime { clocks, pd_ms }: LeaseTime, shards: Vec<bool>) -> Renewal {
+        let Clocks { boottime, monotonic_raw, wall } = clocks;
+        Renewal { boottime: boottime.0, monotonic_raw: monotonic_raw.0, shards, wall: wall.0, pd_ms }
+    }
+
+    /// Returns when it was sent, unless a clock is missing.
+    fn sent(&self) -> Option<LeaseTime> {
+        let (boottime, monotonic_raw) = (Instant(self.boottime), Instant(self.monotonic_raw));
+        let clocks = Clocks { boottime, monotonic_raw, wall: UnixTime(self.wall) };
+        (self.wall != 0).then_some(LeaseTime { clocks, pd_ms: self.pd_ms })
     }
 
     /// Sets the entries of `times` for the shards that are renewed.
@@ -94,6 +108,13 @@ pub(super) struct Update {
     confirmed: Option<Renewal>,
 }
 
+impl Update {
+    /// Returns the sender's wall clock.
+    pub(super) fn wall_clock(&self) -> Option<UnixTime> {
+        self.renewal.sent().map(|sent| sent.clocks.wall)
+    }
+}
+
 /// One session of the promises that this store makes to another.
 #[derive(Debug, Default)]
 struct Given {
@@ -112,7 +133,7 @@ struct Received {
     next: Position,
     promises: imbl::OrdMap<RegionId, PromiseRecord>,
     /// When the last confirmed renewal for each local shard was sent.
-    renewed_at: Vec<Option<Clocks>>,
+    renewed_at: Vec<Option<LeaseTime>>,
 }
 
 impl Given {
@@ -158,8 +179,9 @@ impl Received {
             };
         }
         self.next.index += changes.len() as u64;
-        if let Some(renewal) = &update.confirmed {
-            let sent = Clocks { boottime: Instant(renewal.boottime), monotonic_raw: Instant(renewal.monotonic_raw) };
+        if let Some(renewal) = &update.confirmed
+            && let Some(sent) = renewal.sent()
+        {
             renewal.stamp(&mut self.renewed_at, sent);
         }
     }
@@ -191,7 +213,7 @@ impl Promises {
     }
 
     /// Returns the time from which a lease may count, if the other store has made this promise.
-    pub(crate) fn lease_start(&self, record: PromiseRecord) -> Option<Clocks> {
+    pub(crate) fn lease_start(&self, record: PromiseRecord) -> Option<LeaseTime> {
         let received = self.received.load();
         received.promises.get(&RegionId(record.region)).filter(|promised| **promised == record)?;
         *received.renewed_at.get(record.shard as usize)?

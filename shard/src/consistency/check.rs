@@ -28,7 +28,8 @@ const EXPIRY_MARGIN: u64 = 600;
 /// at `safe_point`, or at this shard's safe point if that is higher.
 pub async fn compute_hash(shard: &Shard, region: RegionId, safe_point: u64) -> Result<u64, RegionError> {
     let safe_point = safe_point.max(shard.ctx.engine.gc_context().safe_points().map_or(0, |points| points.highest()));
-    let expiry = executor::unix_time().seconds() + EXPIRY_MARGIN;
+    let latest = shard.ctx.resources.liveness.time.now().map_or(0, |now| now.latest);
+    let expiry = latest.max(executor::unix_time().seconds()) + EXPIRY_MARGIN;
     propose_compute_hash(shard, region, &[safe_point, expiry]).await
 }
 

@@ -13,8 +13,9 @@
 //! lies between the client's request and the response, which makes the read linearizable. A read without a lease gets
 //! the same guarantee from a ReadIndex round that starts after the read arrives.
 //!
-//! Two unadjusted clocks measure the lease ([`Clocks`]). Only one of them runs while the machine is suspended. The
-//! lease is valid only if both show that it has time left and they agree on the elapsed time.
+//! Three clocks of the machine measure the lease, because each of them can miss a pause. It is valid only if all show
+//! that it has time left, and they agree on the elapsed time. PD's timestamps are a fourth clock ([`LeaseTime`]): a
+//! lease serves no read whose timestamp PD may have issued after the lease's end.
 //!
 //! Peers do not vote while they have a live leader (pre-vote and check-quorum), for [`no_vote_ticks`] after they start,
 //! or for [`no_vote_period`] after their last leader contact before a migration. A leader transfer bypasses these
@@ -23,11 +24,11 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use base::Instant;
-use executor::Clocks;
+use base::{Instant, TimeStamp};
 use futures_channel::oneshot;
 use raftstore::Input as RaftInput;
 
+use crate::beacon::cluster_time::LeaseTime;
 use crate::context::ShardContext;
 use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::state::PeerState;
@@ -49,7 +50,7 @@ const REPLICA_READ_TICKS: u8 = 20;
 #[derive(Default)]
 pub(crate) struct Lease {
     /// When the last confirmed ReadIndex request, or renewal of promises, was sent.
-    start: Cell<Option<Clocks>>,
+    start: Cell<Option<LeaseTime>>,
     /// Promises extend the lease in time, so it need not be renewed ahead.
     is_promised: Cell<bool>,
     /// The term and index of the last proposal that is not a data write.
@@ -76,12 +77,12 @@ sparse!(WaitingReads);
 
 impl Lease {
     /// Returns whether the lease is valid now.
-    pub(crate) fn is_valid(&self, config: &ShardConfig) -> bool {
+    pub(crate) fn is_valid(&self, ctx: &ShardContext) -> bool {
         let Some(start) = self.start.get() else { return false };
         assert!(!self.transfer_started, "a leader has no lease after it has started a transfer");
-        let (now, limit) = (executor::clocks(), lease_duration(config));
-        if config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
-            return now.monotonic_raw.since(start.monotonic_raw) < limit;
+        let (now, limit) = (lease_time(ctx), lease_duration(&ctx.config));
+        if ctx.config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
+            return now.clocks.monotonic_raw.since(start.clocks.monotonic_raw) < limit;
         }
         now.within(limit, start)
     }
@@ -93,8 +94,8 @@ impl Lease {
         }
     }
 
-    fn extend(&self, start: Clocks) {
-        if self.start.get().is_none_or(|current| current.boottime < start.boottime) {
+    fn extend(&self, start: LeaseTime) {
+        if self.start.get().is_none_or(|current| current.clocks.boottime < start.clocks.boottime) {
             self.start.set(Some(start));
         }
     }
@@ -186,12 +187,16 @@ pub(crate) type ReadReply = oneshot::Sender<Result<u64, RegionError>>;
 struct ReadIndexRequest {
     id: u64,
     sent: Instant,
-    sent_by_clocks: Clocks,
+    sent_by_clocks: LeaseTime,
     /// When a follower last sent the request, which may be lost.
     resent: Instant,
     /// The confirmed commit index, which must be applied before the reads proceed.
     index: Option<u64>,
     readers: Vec<ReadReply>,
+}
+
+fn lease_time(ctx: &ShardContext) -> LeaseTime {
+    ctx.resources.liveness.time.lease_time(executor::clocks())
 }
 
 /// Returns the lease's length: the election timeout less one tick, because a follower's first tick may come
@@ -219,8 +224,26 @@ pub(crate) fn no_vote_period(config: &ShardConfig) -> Duration {
 impl PeerState {
     /// Returns whether this leader may serve a local read now.
     pub(crate) fn may_read(&self, ctx: &ShardContext) -> bool {
-        (self.raft.is_sole_voter() || self.lease.is_valid(&ctx.config) || self.extend_by_promises(ctx))
+        (self.raft.is_sole_voter() || self.lease.is_valid(ctx) || self.extend_by_promises(ctx))
             && self.raft.has_caught_up_with_follower_reads()
+    }
+
+    /// Returns the timestamp from which reads cannot use this leader's lease.
+    pub(crate) fn lease_end(&self, ctx: &ShardContext) -> TimeStamp {
+        if self.raft.is_sole_voter() {
+            return TimeStamp::MAX;
+        }
+        ctx.resources.liveness.time.use_estimate();
+        let start = self.lease.start.get().unwrap_or_default();
+        TimeStamp::from_millis(start.pd_ms_after(lease_duration(&ctx.config)))
+    }
+
+    /// Returns whether a leader that [may read](Self::may_read) may do so at `ts`. The maximum stands for no timestamp.
+    pub(crate) fn lease_covers(&self, ctx: &ShardContext, ts: TimeStamp) -> bool {
+        if ts.is_max() {
+            return !ctx.config.reads_ask_quorum || self.raft.is_sole_voter();
+        }
+        ts < self.lease_end(ctx) || self.extend_by_promises(ctx) && ts < self.lease_end(ctx)
     }
 
     /// Returns whether this leader is not merging, and has applied all of its proposals other than data writes.
@@ -246,7 +269,7 @@ impl PeerState {
         let is_settled = self.is_settled() || ctx.config.is_injected(InjectedBug::PromisesOutliveSplit);
         let may_extend = leads && is_settled && !lease.transfer_started && self.may_promise();
         let start = may_extend.then(|| self.promised_since(ctx)).flatten();
-        let start = start.filter(|start| executor::clocks().within(length, *start));
+        let start = start.filter(|start| lease_time(ctx).within(length, *start));
         // A renewal waits up to a tick for the beacon that confirms it, and must last until the next one.
         let round_trip = ctx.links.borrow().quorum_round_trip(&self.meta.region);
         lease.is_promised.set(start.is_some() && round_trip + ctx.config.tick * 9 / 4 < length);
@@ -254,8 +277,8 @@ impl PeerState {
     }
 
     /// Returns whether a lease in use has run for a third of its length. The rest covers a tick and a round trip.
-    fn is_renewal_due(&self, config: &ShardConfig) -> bool {
-        let is_fresh = |start| executor::clocks().within(lease_duration(config) / 3, start);
+    fn is_renewal_due(&self, ctx: &ShardContext) -> bool {
+        let is_fresh = |start: LeaseTime| executor::clocks().within(lease_duration(&ctx.config) / 3, start.clocks);
         self.lease.is_in_use()
             && self.can_serve()
             && !self.lease.transfer_started
@@ -274,7 +297,7 @@ impl PeerState {
             return;
         }
         let is_renewal = self.lease.reads.queued.is_empty();
-        if is_renewal && !self.is_renewal_due(&ctx.config) {
+        if is_renewal && !self.is_renewal_due(ctx) {
             // The reads of a lost request have timed out as well.
             self.lease.reads.pending.take_if(|request| request.readers.iter().all(ReadReply::is_canceled));
             return;
@@ -285,7 +308,7 @@ impl PeerState {
         self.lease.reads.pending = Some(ReadIndexRequest {
             id,
             sent: now,
-            sent_by_clocks: executor::clocks(),
+            sent_by_clocks: lease_time(ctx),
             resent: now,
             index: None,
             readers,
@@ -303,8 +326,8 @@ impl PeerState {
             return;
         }
         self.extend_by_promises(ctx);
-        if ctx.config.is_injected(InjectedBug::LeaseRenewedWithoutQuorum) && self.is_renewal_due(&ctx.config) {
-            self.lease.start.set(Some(executor::clocks()));
+        if ctx.config.is_injected(InjectedBug::LeaseRenewedWithoutQuorum) && self.is_renewal_due(ctx) {
+            self.lease.start.set(Some(lease_time(ctx)));
         }
         let now = executor::now();
         let interval = (RESEND_TICKS + self.backoff_ticks(ctx)) * ctx.config.tick + 2 * self.replication.round_trip;
@@ -352,7 +375,7 @@ impl PeerState {
         if let Some(request) = self.lease.reads.pending.take_if(|request| is_ready(request)) {
             if self.is_leader() && !self.lease.transfer_started {
                 let counts_from_response = ctx.config.is_injected(InjectedBug::LeaseStartsAtResponse);
-                self.lease.extend(if counts_from_response { executor::clocks() } else { request.sent_by_clocks });
+                self.lease.extend(if counts_from_response { lease_time(ctx) } else { request.sent_by_clocks });
             }
             for reader in request.readers {
                 let _ = reader.send(Ok(applied));

@@ -3,11 +3,12 @@
 //! A follower promises when it gets a heartbeat, and keeps the promise while it hibernates. It withdraws it by itself
 //! when it is awake and misses heartbeats, so no election depends on a message from the old leader.
 
-use base::{Instant, StoreId};
+use base::{Instant, StoreId, UnixTime};
 use executor::Clocks;
 use proto::metapb;
 
 use crate::beacon::PromiseRecord;
+use crate::beacon::cluster_time::LeaseTime;
 use crate::context::ShardContext;
 use crate::peer::force::Force;
 use crate::peer::lease::no_vote_period;
@@ -68,24 +69,29 @@ impl PeerState {
     }
 
     /// Returns the latest time from which the promises of a quorum support this leader's lease.
-    pub(super) fn promised_since(&self, ctx: &ShardContext) -> Option<Clocks> {
+    pub(super) fn promised_since(&self, ctx: &ShardContext) -> Option<LeaseTime> {
         let (links, region, own) = (ctx.links.borrow(), &self.meta.region, self.meta.peer.id);
         let start_of = |peer: &metapb::Peer| {
             let record = PromiseRecord { region: region.id, peer: peer.id, term: self.role.term, shard: ctx.id.0 };
             let store = StoreId(peer.store_id);
             let mut start = links.promises(store)?.lease_start(record)?;
             if ctx.config.is_injected(InjectedBug::PromiseStartsAtResponse) {
-                let delay = executor::clocks().boottime.since(start.boottime).saturating_sub(links.silence(store)?);
-                start = Clocks { boottime: start.boottime + delay, monotonic_raw: start.monotonic_raw + delay };
+                let delay =
+                    executor::clocks().boottime.since(start.clocks.boottime).saturating_sub(links.silence(store)?);
+                let Clocks { boottime, monotonic_raw, wall } = start.clocks;
+                let wall = UnixTime(wall.0 + delay.as_nanos() as u64);
+                let clocks = Clocks { boottime: boottime + delay, monotonic_raw: monotonic_raw + delay, wall };
+                start = LeaseTime { clocks, pd_ms: start.pd_ms_after(delay) };
             }
             Some((peer.id, start))
         };
-        let starts: Vec<(u64, Clocks)> = region.peers.iter().filter_map(start_of).collect();
-        let has_quorum = |start: &Clocks| {
-            let supports = |id| starts.iter().any(|(peer, since)| *peer == id && since.boottime >= start.boottime);
+        let starts: Vec<(u64, LeaseTime)> = region.peers.iter().filter_map(start_of).collect();
+        let has_quorum = |start: &LeaseTime| {
+            let supports =
+                |id| starts.iter().any(|(peer, since)| *peer == id && since.clocks.boottime >= start.clocks.boottime);
             super::is_quorum(region, |id| id == own || supports(id))
                 || ctx.config.is_injected(InjectedBug::PromisesWithoutQuorum)
         };
-        starts.iter().map(|(_, start)| *start).filter(has_quorum).max_by_key(|start| start.boottime)
+        starts.iter().map(|(_, start)| *start).filter(has_quorum).max_by_key(|start| start.clocks.boottime)
     }
 }

@@ -1,6 +1,6 @@
 //! Waits for a leader's lease, for a read index, or for an index to be applied.
 
-use base::RegionId;
+use base::{RegionId, TimeStamp};
 use futures_channel::oneshot;
 
 use crate::peer::{PeerState, Phase, READ_INDEX_TIMEOUT, ReadReply};
@@ -13,7 +13,17 @@ use crate::types::{InjectedBug, ReadyBatch, RegionError};
 /// # Errors
 /// [`RegionError::NotLeader`] if the peer loses its leadership or no quorum responds in time.
 pub async fn wait_for_lease(shard: &Shard, region: RegionId) -> Result<(), RegionError> {
-    if lacks_lease(shard, region) { read_index(shard, region).await.map(drop) } else { Ok(()) }
+    wait_for_lease_at(shard, region, TimeStamp::MAX).await
+}
+
+/// Like [`wait_for_lease`], for a read at `ts`. A timestamp from after the lease's end shows that the machine may have
+/// been paused with all of its clocks, so the read asks a quorum.
+///
+/// # Errors
+/// As [`wait_for_lease`].
+pub async fn wait_for_lease_at(shard: &Shard, region: RegionId, ts: TimeStamp) -> Result<(), RegionError> {
+    let must_wait = shard.peers.find(region).is_ok_and(|peer| start_client_read(shard, &peer, ts));
+    if must_wait { read_index(shard, region).await.map(drop) } else { Ok(()) }
 }
 
 /// Like [`wait_for_lease`], for background work, which neither renews the lease ahead nor keeps the region awake.
@@ -21,22 +31,33 @@ pub async fn wait_for_lease(shard: &Shard, region: RegionId) -> Result<(), Regio
 /// # Errors
 /// As [`wait_for_lease`].
 pub async fn confirm_leadership(shard: &Shard, region: RegionId) -> Result<(), RegionError> {
-    let must_wait = shard.peers.find(region).is_ok_and(|peer| needs_read_index(shard, &peer));
+    let must_wait = shard.peers.find(region).is_ok_and(|peer| needs_read_index(shard, &peer, None));
     if must_wait { read_index(shard, region).await.map(drop) } else { Ok(()) }
 }
 
 /// Returns whether [`wait_for_lease`] would wait. Counts as a read, for which the lease is renewed ahead.
 pub fn lacks_lease(shard: &Shard, region: RegionId) -> bool {
-    let Ok(peer) = shard.peers.find(region) else { return false };
-    let must_wait = needs_read_index(shard, &peer);
+    shard.peers.find(region).is_ok_and(|peer| start_client_read(shard, &peer, TimeStamp::MAX))
+}
+
+/// Like [`lacks_lease`], for reads with timestamps. Unless it is lacking, returns the first that the lease cannot serve.
+pub fn lease_end(shard: &Shard, region: RegionId) -> Option<TimeStamp> {
+    let peer = shard.peers.find(region).ok()?;
+    (!start_client_read(shard, &peer, TimeStamp::MAX)).then(|| peer.lease_end(&shard.ctx))
+}
+
+/// Records a client's read, and returns whether it must wait for a read index.
+fn start_client_read(shard: &Shard, peer: &PeerState, ts: TimeStamp) -> bool {
+    let must_wait = needs_read_index(shard, peer, Some(ts));
     if peer.is_leader() {
         peer.lease.record_read();
     }
     must_wait
 }
 
-fn needs_read_index(shard: &Shard, peer: &PeerState) -> bool {
-    peer.can_serve() && !peer.may_read(&shard.ctx) && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
+fn needs_read_index(shard: &Shard, peer: &PeerState, ts: Option<TimeStamp>) -> bool {
+    let may_read = || peer.may_read(&shard.ctx) && ts.is_none_or(|ts| peer.lease_covers(&shard.ctx, ts));
+    peer.can_serve() && !may_read() && !shard.ctx.config.is_injected(InjectedBug::LeaseUnchecked)
 }
 
 /// Gets a read index from the leader and waits until the local peer has applied it.

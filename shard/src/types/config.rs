@@ -156,6 +156,8 @@ pub struct ShardConfig {
     /// Compares the range cache and the write times with the engine before each use, and panics if they differ
     /// (`basalt.verify-caches`).
     pub verifies_caches: bool,
+    /// Whether reads without a timestamp ask a quorum instead of using the lease (`basalt.quorum-reads`).
+    pub reads_ask_quorum: bool,
     /// Whether to carry out PD's merge operators.
     #[default(true)]
     pub merges: bool,

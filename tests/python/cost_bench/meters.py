@@ -14,7 +14,7 @@ from client.patience import wait_for
 
 # Otherwise glibc copies with `rep movsb`, which counts as one instruction per byte.
 TUNABLES = "glibc.cpu.x86_rep_movsb_threshold=0x7fffffff:glibc.cpu.x86_rep_stosb_threshold=0x7fffffff"
-SLOW_CLOCKS = (time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, time.CLOCK_BOOTTIME)
+SLOW_CLOCKS = (time.CLOCK_REALTIME, time.CLOCK_MONOTONIC, time.CLOCK_MONOTONIC_RAW, time.CLOCK_BOOTTIME)
 TOOL_SECONDS = 120
 
 
@@ -31,11 +31,18 @@ class Instructions:
         source = Path(__file__).with_name("slow_clock.cc")
         subprocess.run(["c++", "-std=c++23", "-O2", "-shared", "-fPIC", "-o", self.library, source], check=True)
 
+    def _slow_clocks(self) -> list[str]:
+        return [f"LD_PRELOAD={self.library}", f"SLOW_CLOCK_FILE={self.clock}"]
+
+    def pd_command(self, binary: Path) -> list[str]:
+        # Timestamps that outran the nodes' clocks would end their leases.
+        return ["env", *self._slow_clocks(), str(binary)]
+
     def command(self, binary: Path) -> list[str]:
         # Valgrind takes minutes to read debug information. The symbols stay.
         stripped = self.root / "basalt"
         subprocess.run(["objcopy", "--strip-debug", binary, stripped], check=True)
-        environment = [f"LD_PRELOAD={self.library}", f"SLOW_CLOCK_FILE={self.clock}", f"GLIBC_TUNABLES={TUNABLES}"]
+        environment = [*self._slow_clocks(), f"GLIBC_TUNABLES={TUNABLES}"]
         options = ["--tool=callgrind", "--quiet", "--instr-atstart=no", f"--vgdb-prefix={self.root}/vgdb"]
         return ["env", *environment, "valgrind", *options, f"--callgrind-out-file={self.root}/dump.%p", str(stripped)]
 

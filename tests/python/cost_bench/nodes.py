@@ -24,7 +24,10 @@ def start_cluster(
 ) -> Cluster:
     (root / "node.toml").write_text(CONFIG + config)
     pd_flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}"]
-    pd = Server(stack, root / "pd.log", "pd", *pd_flags, program=[str(program)]).ready()
+    pd_command = meter.pd_command(program) if isinstance(meter, Instructions) else [str(program)]
+    if isinstance(meter, Instructions):
+        pd_flags += meter.flags
+    pd = Server(stack, root / "pd.log", "pd", *pd_flags, program=pd_command).ready()
     flags = [
         "--addr=127.0.0.1:0",
         "--status-addr=127.0.0.1:0",

@@ -1,4 +1,4 @@
-// A preloaded `clock_gettime` that can slow the monotonic clocks.
+// A preloaded `clock_gettime` that can slow the clocks.
 //
 // Callgrind slows a node so much that its timers would expire: it would lose its leaders, and take the paths for requests
 // that have run out of time.

@@ -61,7 +61,12 @@ impl Writer<'_> {
     }
 
     async fn put_raw(&self, region: &Region, rows: &[Row]) -> Attempt<()> {
-        let (side, key, now) = (self.side, &rows[0].key, executor::unix_time().seconds());
+        let (side, key, mut now) = (self.side, &rows[0].key, executor::unix_time().seconds());
+        if rows.iter().any(|row| row.expire_ts_unix_secs != 0) {
+            // This machine's clock alone must not end a TTL. A standby's PD may be behind, but not behind these rows.
+            let newest = rows.iter().map(|row| row.commit_ts).fold(side.pd.timestamps(1).await?, u64::max);
+            now = now.min(base::TimeStamp(newest).millis() / 1000);
+        }
         let is_alive = |row: &&Row| row.op_type() == OpType::Put && !(1..=now).contains(&row.expire_ts_unix_secs);
         let (puts, deletes): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(is_alive);
         let check = |error: String| if error.is_empty() { Ok(()) } else { Err(Failure::Unknown(error)) };

@@ -56,10 +56,15 @@ impl Clock {
         self.drift_ppm = ppm.clamp(-500_000, 1_000_000);
     }
 
-    /// Stops the monotonic clock for `nanos`, as a suspend does. The boot-time and wall clocks keep running.
-    pub(super) fn suspend(&mut self, world: u64, nanos: u64) {
+    /// Stops all clocks for `nanos`.
+    pub(super) fn stop(&mut self, world: u64, nanos: u64) {
         self.local_at = self.now(world).0;
         self.world_at = world.max(self.world_at).saturating_add(nanos);
+    }
+
+    /// Stops the monotonic clock for `nanos`, as a suspend does. The boot-time and wall clocks keep running.
+    pub(super) fn suspend(&mut self, world: u64, nanos: u64) {
+        self.stop(world, nanos);
         self.suspended += nanos;
         self.wall = self.wall.saturating_add_unsigned(nanos);
     }

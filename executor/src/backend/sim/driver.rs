@@ -233,6 +233,12 @@ impl Sim {
         self.world.change_clock(&self.node(node), |clock| clock.suspend(self.world.now(), nanos(duration)));
     }
 
+    /// Pauses the machine for `duration`, as a host does. Like [`Sim::pause`], but all of its clocks stop too.
+    pub fn pause_machine(&self, node: SimNode, duration: Duration) {
+        self.pause(node, duration);
+        self.world.change_clock(&self.node(node), |clock| clock.stop(self.world.now(), nanos(duration)));
+    }
+
     /// Steps the node's wall clock by `nanos`.
     pub fn step_clock(&self, node: SimNode, nanos: i64) {
         self.world.change_clock(&self.node(node), |clock| clock.step(nanos));

@@ -31,6 +31,8 @@ pub use persistent_state::{PersistentState, PersistentStateError, Stage};
 pub struct Faults {
     /// Timestamps are allocated without persisting the TSO upper bound.
     pub bound_not_persisted: bool,
+    /// Timestamps follow every step of the leader's wall clock.
+    pub trusts_own_clock: bool,
     /// Votes and append responses are sent before the write that they depend on is durable.
     pub send_before_persist: bool,
     /// The leader serves without checking its lease.

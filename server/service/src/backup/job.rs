@@ -9,7 +9,7 @@ use mvcc::raw::{RawMode, RawReader};
 use mvcc::txn::TimeStamp;
 use proto::backup::{BackupMode, BackupRequest, ClusterIdError, CompressionType, SortedSubRanges};
 use proto::kvrpcpb::{ApiVersion, Context, KeyRange, RequestOrigin};
-use shard::RegionError;
+use shard::{NodeShared, RegionError};
 
 use super::error::BackupError;
 use super::workers::bucket;
@@ -46,7 +46,7 @@ impl Job {
             return Err(invalid("only the backup mode SCAN is supported"));
         }
         let selection = match request.is_raw_kv {
-            true => Selection::Raw(raw_selection(&request, crate::raw::mode_of(node.api), &ranges)?),
+            true => Selection::Raw(raw_selection(&request, node, &ranges)?),
             false => Selection::Txn(txn_selection(service, &request).await?),
         };
         let compression = (compression(request.compression_type)?, request.compression_level);
@@ -115,7 +115,8 @@ async fn txn_selection(service: &TikvService, request: &BackupRequest) -> Result
     }
 }
 
-fn raw_selection(request: &BackupRequest, mode: RawMode, ranges: &[KeyRange]) -> Result<RawSelection, BackupError> {
+fn raw_selection(request: &BackupRequest, node: &NodeShared, ranges: &[KeyRange]) -> Result<RawSelection, BackupError> {
+    let mode = crate::raw::mode_of(node.api);
     if request.start_version != 0 {
         return Err(invalid("raw data has no incremental backups; set start_version to 0"));
     }
@@ -140,6 +141,7 @@ fn raw_selection(request: &BackupRequest, mode: RawMode, ranges: &[KeyRange]) ->
     if mode == RawMode::V2 && !ranges.iter().all(is_raw) {
         return Err(invalid("under API V2, a raw range must lie between the keys r and s"));
     }
-    let reader = RawReader { mode, cf, now: executor::unix_time().seconds() };
+    let reader =
+        RawReader { mode, cf, now: shard::read::cluster_time(&node.resources).now().map_or(0, |now| now.earliest) };
     Ok(RawSelection { reader, converts_to_v2: is_v2 && mode != RawMode::V2 })
 }

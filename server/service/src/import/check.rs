@@ -84,7 +84,8 @@ impl Checker {
             return Err(Status::unknown(error.abort.clone()));
         }
         // A key that is alive after the lookup was alive during it.
-        let (now, mut found) = (executor::unix_time().seconds(), found.into_iter().peekable());
+        let now = crate::request::ttl_time(&self.service.host).map_or(0, |now| now.latest);
+        let mut found = found.into_iter().peekable();
         let differing = pairs.iter().find(|(key, expected)| {
             let stored = found.next_if(|pair| pair.key == *key);
             expected.is_alive(now) && stored.is_none_or(|pair| pair.value != expected.value)

@@ -35,6 +35,7 @@ use crate::types::memory_quota::{COUNTED_MIN, RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome, response_too_large};
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
+use shard::read::{TimeBounds, cluster_time};
 use shard::{ApiMode, Origin, RegionError, RegionRead, Row, Shard, check_store};
 
 /// How often a long read that waits for another thread checks whether it should still run.
@@ -175,7 +176,7 @@ impl Request {
         ts: TimeStamp,
     ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let shard = self.shard(context)?;
-        shard::read::wait_for_lease(&shard, RegionId(context.region_id)).await?;
+        shard::read::wait_for_lease_at(&shard, RegionId(context.region_id), ts).await?;
         let read = shard.read(context, ts)?;
         self.tracker.record_snapshot();
         Ok((shard, read))
@@ -218,6 +219,12 @@ impl Request {
 pub(crate) async fn start_repair_on(host: &shard::CoreHost, region: RegionId) -> Option<RegionError> {
     let start = async move |shard: Rc<Shard>| Ok(shard::maintenance::start_repair(&shard, region));
     shard::import::on_shard(host, region, RegionError::Closing, start).await.unwrap_or_else(Some)
+}
+
+/// Returns the time by which raw values expire. Fails until the node has had a timestamp from PD.
+pub(crate) fn ttl_time(host: &shard::CoreHost) -> Result<TimeBounds, RegionError> {
+    let unchecked = || crate::state::pd_clock::busy("the node has yet to check its clock against PD's".into());
+    cluster_time(&host.node.resources).now().ok_or_else(unchecked)
 }
 
 pub(crate) fn region_view(read: &RegionRead, tier: Tier) -> RegionView {

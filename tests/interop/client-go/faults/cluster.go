@@ -84,8 +84,6 @@ type cluster struct {
 	// all includes the members that were replaced.
 	all         []*server
 	memberCount int
-	// clockOffset is that of every PD member between faults.
-	clockOffset time.Duration
 	topology    atomic.Pointer[topology]
 }
 
@@ -132,7 +130,7 @@ func (c *cluster) newMember() (*server, error) {
 	if c.clockstep != "" {
 		s.clock = clock(filepath.Join(c.dir, s.name+".clock"))
 		s.Environment = s.clock.environment(c.clockstep)
-		err = s.clock.set(c.clockOffset)
+		err = s.clock.set(0)
 	}
 	return s, err
 }

@@ -157,7 +157,7 @@ func (f *fault) replace(ctx context.Context) error {
 // stepClock steps the target's clock and makes it the leader. Locks expire by the physical part of timestamps, so that
 // must keep advancing.
 func (f *fault) stepClock(ctx context.Context, step time.Duration) error {
-	if err := f.target.clock.set(f.cluster.clockOffset + step); err != nil {
+	if err := f.target.clock.set(step); err != nil {
 		return err
 	}
 	err := until(ctx, f.target.name+" leads", func() error {
@@ -184,21 +184,17 @@ func (f *fault) clockBack(ctx context.Context) error {
 	if err := f.stepClock(ctx, -clockStep); err != nil {
 		return err
 	}
-	return f.target.clock.set(f.cluster.clockOffset)
+	return f.target.clock.set(0)
 }
 
-// clockForward heals by stepping the other members too, because a step back would be another fault.
+// clockForward also checks that timestamps ignore the step, which no node confirms.
 func (f *fault) clockForward(ctx context.Context) error {
 	if err := f.stepClock(ctx, clockStep); err != nil {
 		return err
 	}
-	f.cluster.clockOffset += clockStep
 	now, err := f.direct.physicalTime(ctx)
-	if err == nil && time.Until(now) < f.cluster.clockOffset-time.Minute {
-		return fmt.Errorf("timestamps did not follow the clock of %s: check that %s can be preloaded", f.target.name, f.cluster.clockstep)
+	if lead := time.Until(now); err == nil && lead > clockStep/2 {
+		f.missed = fmt.Sprintf("timestamps followed the clock of %s, and are %v ahead", f.target.name, lead)
 	}
-	for _, member := range f.cluster.members {
-		err = errors.Join(err, member.clock.set(f.cluster.clockOffset))
-	}
-	return err
+	return errors.Join(err, f.target.clock.set(0))
 }

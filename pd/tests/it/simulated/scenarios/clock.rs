@@ -39,6 +39,32 @@ fn timestamps_advance_while_the_wall_clock_is_behind() {
     }
 }
 
+/// Returns how many seconds the last timestamp is ahead of the first member's wall clock.
+fn lead_seconds(cluster: &Cluster) -> i64 {
+    let physical = cluster.timestamps.borrow().last().expect("a timestamp").1 >> 18;
+    (physical / 1000).cast_signed() - cluster.sim.unix_time(cluster.machines[0]).seconds().cast_signed()
+}
+
+#[test]
+fn timestamps_take_a_long_step_only_with_the_stores() {
+    for restarts in [false, true] {
+        let cluster = Cluster::new(1);
+        cluster.bootstrap();
+        cluster.take_timestamps();
+        cluster.sim.run_for(secs(1));
+        cluster.sim.step_clock(cluster.machines[0], HOUR_NS);
+        if restarts {
+            cluster.sim.kill(cluster.machines[0]);
+            cluster.start(0);
+        }
+        assert!((9_900..10_100).contains(&advance(&cluster)));
+        assert!((-3_605..-3_590).contains(&lead_seconds(&cluster)), "{}", lead_seconds(&cluster));
+        // These stores report no clock, and so agree with PD.
+        cluster.heartbeats(&[1, 2, 3], 5);
+        assert!((-1..=0).contains(&lead_seconds(&cluster)), "{}", lead_seconds(&cluster));
+    }
+}
+
 #[test]
 fn service_safe_point_ttl_is_unaffected_by_clock_steps() {
     let cluster = Cluster::new(1);

@@ -5,7 +5,7 @@ use proto::pdpb;
 
 impl Cluster {
     /// Runs for `seconds`, while the stores in `alive` send a heartbeat every five seconds.
-    fn heartbeats(&self, alive: &[u64], seconds: u64) {
+    pub(super) fn heartbeats(&self, alive: &[u64], seconds: u64) {
         for _ in 0..seconds / 5 {
             let (leader, header) = (self.leader(0), self.header());
             for store_id in alive.iter().copied() {
