@@ -16,10 +16,11 @@ const OTHERS_SEARCH: u32 = 0o001;
 /// Marks a directory that users share, such as `/tmp`.
 const STICKY: u32 = 0o1000;
 
-/// The entries that releases up to 0.4.0 left open in the directories of a node, its Raft logs and a PD member.
-const NAMES: [&str; 18] = [
+/// The entries in the directories of a node, its Raft logs and a PD member.
+const NAMES: &[&str] = &[
     "LOCK",
     "bootstrapping",
+    "cluster-facts.json",
     "compare-progress.json",
     "data-keys",
     "data-keys.copy",
@@ -32,6 +33,7 @@ const NAMES: [&str; 18] = [
     "newest-key-id",
     "node.json",
     "overrides.json",
+    "own-facts.json",
     "pd-watermarks.json",
     "raft-logs.json",
     "reserve",
@@ -71,8 +73,22 @@ pub fn close_directory(dir: &Path) {
     }
 }
 
+/// Closes a log file and its rotated files. Some filesystems have no modes, so this ignores failures.
+pub(crate) fn close_log_files(path: &Path) {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let is_log = |other: &str| {
+        let is_time = |suffix: &str| suffix.strip_prefix('.').is_some_and(|time| time.starts_with(char::is_numeric));
+        other.strip_prefix(&*name).is_some_and(|suffix| suffix.is_empty() || is_time(suffix))
+    };
+    for entry in path.parent().into_iter().flat_map(fs::read_dir).flatten().flatten() {
+        if is_log(&entry.file_name().to_string_lossy()) {
+            drop(close_own_file(&entry.path()));
+        }
+    }
+}
+
 /// Closes a file that exists already, if this user owns it.
-pub(crate) fn close_own_file(path: &Path) -> io::Result<()> {
+fn close_own_file(path: &Path) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
     if metadata.is_file() && is_mine(&metadata) { close(path, &metadata) } else { Ok(()) }
 }

@@ -38,8 +38,7 @@ impl LogFile {
         }
         std::fs::read_dir(directory)?;
         File::open(&path)?;
-        // An earlier release may have created the file. Some filesystems have no modes.
-        drop(crate::file_modes::close_own_file(&path));
+        crate::file_modes::close_log_files(&path);
         let retention = Retention { names: AppendTimestamp::default(FileLimit::Unlimited), settings: self.clone() };
         let limit = ContentLimit::BytesSurpassed(usize::try_from(self.bytes_max).unwrap_or(usize::MAX));
         Ok(Box::new(FileRotate::new(path, retention, limit, Compression::None, None)))

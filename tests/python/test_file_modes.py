@@ -42,7 +42,8 @@ def test_data_and_backups_are_closed_to_others_but_not_to_the_group(tmp_path):
 def test_a_start_closes_the_files_of_a_release_and_no_others(tmp_path):
     data, logs, log = tmp_path / "node", tmp_path / "logs", tmp_path / "own.log"
     config = f'raft-engine.dir = "{logs}"\nlog.file.filename = "{log}"\n' + settings(key=key_file(tmp_path, "master"))
-    own = [data, logs, log, tmp_path / "pd", tmp_path / "master.key"]
+    own = [data, logs, log, tmp_path / "pd", tmp_path / "master.key", tmp_path / "own.log.20300101T000000"]
+    own[-1].write_text("rotated")
 
     def run():
         with ExitStack() as stack:
