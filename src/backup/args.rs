@@ -12,6 +12,7 @@ use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use proto::backup::CompressionType;
 
+use super::protections::refuse_plaintext;
 use crate::config::{parse_duration, parse_size};
 use crate::security::SecurityArgs;
 
@@ -28,6 +29,9 @@ pub struct BackupArgs {
     pub(super) command: Option<BackupCommand>,
     #[command(flatten)]
     pub(super) storage: StorageArgs,
+    /// Back up a cluster that is encrypted at rest without a key, in plain text.
+    #[arg(long)]
+    pub(super) allow_plaintext: bool,
     /// Kind of data. Defaults to the one that the range holds.
     #[arg(long, value_parser = PossibleValuesParser::new(["txn", "raw"]).map(|name| mode(&name)))]
     mode: Option<Mode>,
@@ -212,6 +216,14 @@ impl StorageArgs {
     pub(super) async fn open(&self) -> Result<Archive> {
         let key = read_key(self.encryption_key.clone(), self.encryption_key_file.as_ref())?;
         Ok(Archive::open(self.storage.as_deref().unwrap_or_default(), key).await?)
+    }
+
+    /// Fails if the cluster's encrypted data would be written without a key.
+    pub(super) async fn check_key(&self, cluster: &Cluster, allows_plaintext: bool) -> Result<()> {
+        if allows_plaintext || self.encryption_key.is_some() || self.encryption_key_file.is_some() {
+            return Ok(());
+        }
+        Box::pin(refuse_plaintext(cluster, "give a key with --encryption-key-file, or pass --allow-plaintext")).await
     }
 }
 

@@ -22,6 +22,9 @@ pub(super) enum LogCommand {
     Start {
         #[command(flatten)]
         storage: StorageArgs,
+        /// Log a cluster that is encrypted at rest without a key, in plain text.
+        #[arg(long)]
+        allow_plaintext: bool,
         #[command(flatten)]
         range: RangeArgs,
         /// How often each node writes its changes, from 1s to 1h. About this much is lost with the cluster.
@@ -97,9 +100,10 @@ struct Report {
 pub(super) async fn run(command: &LogCommand, display: Display) -> Result<()> {
     let mut report = Report::default();
     let as_json = match command {
-        LogCommand::Start { storage, range, flush_interval, cluster } => {
+        LogCommand::Start { storage, allow_plaintext, range, flush_interval, cluster } => {
             ensure!(*flush_interval <= INTERVAL_MAX, "--flush-interval must be at most 1h");
             let (selection, archive, cluster) = (range.selection()?, storage.open().await?, cluster.connect().await?);
+            storage.check_key(&cluster, *allow_plaintext).await?;
             Box::pin(log::start(&cluster, &archive, &selection, *flush_interval, &display)).await?;
             report.add_task(&cluster).await?;
             report.line("next", "make a backup with `basalt backup`; the log can roll only later backups forward");

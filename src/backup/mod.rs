@@ -3,6 +3,7 @@
 pub(crate) mod args;
 mod log;
 pub(crate) mod progress;
+pub(crate) mod protections;
 mod report;
 mod verify;
 
@@ -32,6 +33,7 @@ pub fn run_backup(args: BackupArgs) -> Result<()> {
         }
         let (options, archive) = (args.options()?, args.storage.open().await?);
         let cluster = args.cluster.connect().await?;
+        args.storage.check_key(&cluster, args.allow_plaintext).await?;
         let summary = backup::back_up(&cluster, &archive, &options, &display).await?;
         Report::new("backed up", &summary, display.finish()).print(args.storage.json)
     })

@@ -30,6 +30,9 @@ pub(super) enum MirrorCommand {
         /// How long a mirror that stands still holds GC back. After that, it compares all data when it goes on.
         #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = parse_period)]
         gc_ttl: Duration,
+        /// Go on although --to lacks the encryption at rest or the authorization of --from.
+        #[arg(long)]
+        allow_unprotected: bool,
         #[command(flatten)]
         stopped: StoppedStores,
     },
@@ -108,6 +111,9 @@ pub(super) struct RewindArgs {
     /// Save the writes of a former primary that the new one lacks to this new file, as JSON lines.
     #[arg(long, value_name = "FILE")]
     pub(super) export: Option<PathBuf>,
+    /// Save those writes although the cluster is encrypted at rest. The file has them in plain text.
+    #[arg(long, requires = "export")]
+    pub(super) allow_plaintext: bool,
     /// Give those writes up.
     #[arg(long, conflicts_with = "export")]
     pub(super) discard: bool,
@@ -125,6 +131,9 @@ pub(super) struct CopyArgs {
     /// In an unfinished copy, also replace the keys of --to that differ, and delete those that --from lacks.
     #[arg(long, conflicts_with = "compare_only")]
     pub(super) repair: bool,
+    /// Go on although --to lacks the encryption at rest or the authorization of --from.
+    #[arg(long)]
+    pub(super) allow_unprotected: bool,
 }
 
 #[derive(clap::Args)]

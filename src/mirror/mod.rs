@@ -13,8 +13,10 @@ use anyhow::{Result, bail, ensure};
 use backup::Progress as _;
 use futures_util::future::try_join;
 use mirror::{Side, SwitchOptions, VerifyOptions};
+use pd_client::MirrorRole;
 
 use crate::backup::progress::Display;
+use crate::backup::protections::{refuse_plaintext, refuse_weaker_target};
 pub use args::MirrorArgs;
 use args::{Address, MirrorCommand, RewindArgs, SwitchArgs, VerifyArgs};
 use report::Report;
@@ -52,7 +54,11 @@ async fn on_both([from, to]: &[Address; 2], command: &MirrorCommand, display: &D
     let (from, to) = try_join(from.connect(), to.connect()).await?;
     let sides = [&from, &to];
     match command {
-        MirrorCommand::Start { gc_ttl, stopped } => {
+        MirrorCommand::Start { gc_ttl, allow_unprotected, stopped } => {
+            // A start that is repeated has passed this check before.
+            if !allow_unprotected && to.record().await?.role == MirrorRole::Independent {
+                Box::pin(refuse_weaker_target(sides)).await?;
+            }
             Ok(report::started(sides, mirror::start(sides, *gc_ttl, &stopped.ids, display).await?))
         }
         MirrorCommand::Run(read) => {
@@ -62,7 +68,12 @@ async fn on_both([from, to]: &[Address; 2], command: &MirrorCommand, display: &D
         MirrorCommand::Verify(args) => verify(sides, args, display).await,
         MirrorCommand::Switch(args) => switch(sides, args, display).await,
         MirrorCommand::Rewind(args) => rewind(sides, args, display).await,
-        MirrorCommand::Copy(args) => copy::run(sides, args, display).await,
+        MirrorCommand::Copy(args) => {
+            if !args.allow_unprotected && !args.compare_only {
+                Box::pin(refuse_weaker_target(sides)).await?;
+            }
+            copy::run(sides, args, display).await
+        }
         MirrorCommand::Status | MirrorCommand::Promote(_) | MirrorCommand::Stop => {
             unreachable!("these need one cluster")
         }
@@ -88,6 +99,9 @@ async fn switch(sides: [&Side; 2], args: &SwitchArgs, display: &Display) -> Resu
 }
 
 async fn rewind(sides: [&Side; 2], args: &RewindArgs, display: &Display) -> Result<Report> {
+    if args.export.is_some() && !args.allow_plaintext {
+        Box::pin(refuse_plaintext(sides[1], "put the export on an encrypted disk, and pass --allow-plaintext")).await?;
+    }
     let exported = match &args.export {
         Some(path) => export::save(sides, path, &args.stopped.ids, display).await?,
         None => None,

@@ -145,7 +145,9 @@ def test_no_file_shows_what_any_path_has_written(start, folder, tmp_path):
     with start("encrypted", config=config, keeps_data=True) as cluster:
         secrets.write(cluster, 1000)
         raw_write(cluster, raw)
-        succeeds(cluster, "backup", "--mode=txn", "--start=k", "--end=l", "--storage", tmp_path / "b")
+        succeeds(
+            cluster, "backup", "--mode=txn", "--start=k", "--end=l", "--allow-plaintext", "--storage", tmp_path / "b"
+        )
         destroy = kv.UnsafeDestroyRangeRequest(start_key=prefix, end_key=prefix + b"\xff")
         assert not cluster.stores[0].ask(destroy).error
         succeeds(cluster, "restore", "--storage", tmp_path / "b")

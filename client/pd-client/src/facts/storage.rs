@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use proto::etcdserverpb::{KvClient, RangeRequest};
 use proto::metapb::Store;
 use proto::mvccpb::KeyValue;
-use proto::rpc::{CallContext, Status};
+use proto::rpc::{CallContext, Code, Status};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -127,13 +127,21 @@ impl PdClient {
         Ok(members)
     }
 
-    /// Returns the cluster's facts for a tool: the record, or else what the members show. `None` if none responds.
+    /// Returns the cluster's facts for a tool: the record, or else what the stores show, also those of TiKV. `None` if
+    /// none responds.
     pub async fn cluster_facts(&self, tls: Option<&net::Tls>) -> Result<Option<ClusterFacts>, PdClientError> {
-        if let Some(record) = self.facts_record().await? {
-            return Ok(Some(record.facts));
+        match self.facts_record().await {
+            Ok(Some(record)) => return Ok(Some(record.facts)),
+            Ok(None) => {}
+            // A PD of release 0.4.0 shows the record only to administrators.
+            Err(PdClientError::Call(status)) if status.code == Code::PermissionDenied => {}
+            Err(error) => return Err(error),
         }
-        let members = self.facts_of_stores(&self.member_stores().await?, tls).await?;
-        Ok(ClusterFacts::of_members(&Vec::from_iter(members.facts.into_values())))
+        let stores = self.stores().await?;
+        let surveys =
+            stores.iter().filter(|store| tikv_stores::has_data(store)).map(|store| Box::pin(survey(store, tls)));
+        let shown = join_all(surveys).await.into_iter().flatten().map(|(facts, _)| facts);
+        Ok(ClusterFacts::of_members(&Vec::from_iter(shown)))
     }
 }
 
