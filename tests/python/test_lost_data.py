@@ -137,6 +137,23 @@ def test_an_older_copy_elects_no_leader_that_lacks_a_write(launch):
     wait_until_settled(cluster, damaged)
 
 
+def test_an_older_copy_votes_for_the_only_other_voter(launch):
+    cluster, (leader, damaged, removed) = launch(3)
+    put_back = damaged.copy()
+    cluster.http("config", {"max-replicas": 2, "replica-schedule-limit": 0})
+    Ctl(cluster.pd_address)("operator", "add", "remove-peer", str(cluster.place(b"").region.id), str(removed.id))
+    wait_for("two voters", lambda: len(cluster.place(b"").region.peers) == 2)
+    put(cluster, {b"key": b"acknowledged"})
+    for node in (leader, removed):
+        node.server.kill()
+    damaged.stop()
+    put_back()
+    damaged.start()
+    assert damaged.ident()["lost_entries"]
+    leader.start()
+    wait_until_replica_has(cluster, damaged, b"key", b"acknowledged")
+
+
 def fill_and_corrupt(cluster, node):
     """Kills `node`, and corrupts a block of its log that later ones follow. Returns the data."""
     model = {b"key%02d" % number: os.urandom(100) for number in range(20)}

@@ -2,12 +2,13 @@
 
 use super::Peer;
 use crate::LogPosition;
-use crate::eraftpb::HardState;
+use crate::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState};
 use crate::init::conf_state;
 use crate::io::{Effect, RejectReason};
 use base::{PeerId, RegionId};
+use prost::Message as _;
 use proto::metapb;
-use raft::{ProgressState, StateRole};
+use raft::{GetEntriesContext, ProgressState, StateRole};
 use std::sync::Arc;
 
 impl Peer {
@@ -65,6 +66,21 @@ impl Peer {
     /// Returns whether a leader's log may have a conf change that it has not applied.
     pub fn has_pending_conf_change(&self) -> bool {
         self.node.raft.has_pending_conf()
+    }
+
+    /// Returns whether the log has a conf change that is not applied, and does more than add learners.
+    pub fn may_change_voters(&self) -> bool {
+        let voters = self.node.raft.prs().conf().voters();
+        let adds_learner = |change: &ConfChangeSingle| {
+            change.change_type == ConfChangeType::AddLearnerNode as i32 && !voters.contains(change.node_id)
+        };
+        let keeps_voters = |entry: &Entry| {
+            let adds_learners = |all: ConfChangeV2| !all.changes.is_empty() && all.changes.iter().all(adds_learner);
+            entry.entry_type == EntryType::EntryNormal as i32
+                || ConfChangeV2::decode(&entry.data[..]).is_ok_and(adds_learners)
+        };
+        let unapplied = self.node.raft.raft_log.entries(self.applied() + 1, None, GetEntriesContext::empty(false));
+        !unapplied.is_ok_and(|entries| entries.iter().all(keeps_voters))
     }
 
     /// Returns whether this peer is the only voter.

@@ -6,7 +6,7 @@ use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::ShardContext;
-use crate::peer::lost_log::{assert_loss_is_expected, report_loss};
+use crate::peer::lost_log::{assert_loss_is_expected, is_abstained_from, report_loss};
 use crate::types::InjectedBug;
 
 /// Returns whether an uninitialized peer may respond to `request`. It requests a snapshot if it turns out to have
@@ -19,7 +19,7 @@ pub fn admit_for_uninitialized(ctx: &ShardContext, request: &RaftMessage, awaits
     }
     let (region, peer, loss) = (RegionId(request.region_id), PeerId(to.id), &ctx.resources.log_loss);
     match message.msg_type() {
-        MessageType::MsgRequestPreVote | MessageType::MsgRequestVote if loss.is_open() => {
+        kind if is_abstained_from(kind, &request.extra_ctx) && loss.is_open() => {
             // The loss stays open until this region has a leader, which may restore the peer.
             if !awaits_split() {
                 report_loss(ctx, region, peer, 0);

@@ -8,12 +8,30 @@
 //! leaders of all releases send. So does a peer whose log is corrupt.
 
 use base::{PeerId, RegionId};
-use proto::metapb::{Peer, PeerRole};
+use bytes::Bytes;
+use proto::metapb::Peer;
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::{ShardContext, ShardEvent};
+use crate::peer::quorum::is_quorum;
 use crate::peer::state::PeerState;
 use crate::types::InjectedBug;
+
+/// The `extra_ctx` with which a voter says that nothing is committed without it, as in a region with two voters.
+const HAS_ALL_COMMITTED: &[u8] = b"has-all-committed";
+
+/// Returns whether a peer that abstains drops a message of this `kind` with this `extra_ctx`.
+///
+/// Its own requests for pre-votes still go out, so that it learns of its removal. An election in which a voter with all
+/// committed entries takes part loses none of them, and that voter may have no other partner.
+pub(crate) fn is_abstained_from(kind: MessageType, context: &[u8]) -> bool {
+    kind == MessageType::MsgTimeoutNow || (is_vote_or_request(kind) && context != HAS_ALL_COMMITTED)
+}
+
+pub(super) fn is_vote_or_request(kind: MessageType) -> bool {
+    use MessageType::*;
+    matches!(kind, MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse)
+}
 
 /// Reports that `peer` lacks entries which it had acknowledged. `leader` has shown that, unless it is 0.
 pub(crate) fn report_loss(ctx: &ShardContext, region: RegionId, peer: PeerId, leader: u64) {
@@ -38,21 +56,11 @@ impl PeerState {
         ctx.resources.log_loss.is_open() && !self.role.has_caught_up.get()
     }
 
-    /// Returns whether this peer drops a message because it abstains. `conf_ver` is the sender's.
-    ///
-    /// Its own requests for pre-votes still go out, so that it learns of its removal.
-    pub(crate) fn abstains_from(&self, ctx: &ShardContext, kind: MessageType, conf_ver: u64) -> bool {
-        use MessageType::*;
-        // Of two voters, each has all committed entries, and neither is elected without the other.
-        let is_one_of_two = || {
-            let voters = self.meta.region.peers.iter().filter(|peer| peer.role() != PeerRole::Learner);
-            voters.count() == 2 && conf_ver == self.meta.conf_ver()
-        };
-        matches!(
-            kind,
-            MsgRequestPreVote | MsgRequestPreVoteResponse | MsgRequestVote | MsgRequestVoteResponse | MsgTimeoutNow
-        ) && self.abstains(ctx)
-            && !is_one_of_two()
+    /// Returns the `extra_ctx` of this peer's votes and requests for them.
+    pub(super) fn vote_context(&self, ctx: &ShardContext) -> Bytes {
+        let is_needed = !is_quorum(&self.meta.region, |id| id != self.meta.peer.id);
+        let has_all = is_needed && !self.abstains(ctx) && !self.raft.may_change_voters();
+        if has_all { Bytes::from_static(HAS_ALL_COMMITTED) } else { Bytes::new() }
     }
 
     /// Looks for a loss in a heartbeat, whose commit index is at most what this peer has acknowledged in that term. If

@@ -12,6 +12,7 @@ use proto::{metapb, raft_serverpb};
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::ShardContext;
+use crate::peer::lost_log::is_vote_or_request;
 use crate::peer::state::PeerState;
 use crate::types::{InjectedBug, Outgoing, ReadyBatch, ShardConfig, add};
 
@@ -165,6 +166,9 @@ impl PeerState {
             let Some((to, envelope)) = &mut self.empty_envelope(&message) else { continue };
             envelope.disk_usage = disk_usage;
             envelope.extra_ctx = self.with_heartbeat_context(ctx, kind, std::mem::take(&mut envelope.extra_ctx));
+            if is_vote_or_request(kind) {
+                envelope.extra_ctx = self.vote_context(ctx);
+            }
             let outgoing = Outgoing::new(envelope, message);
             if after_log && !is_sent_early(&ctx.config, kind) {
                 ready.after_log().messages.push((*to, outgoing));

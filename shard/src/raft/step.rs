@@ -9,6 +9,7 @@ use raftstore::Input as RaftInput;
 use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::{ShardContext, ShardEvent};
+use crate::peer::lost_log::is_abstained_from;
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::raft::hibernation::step_extra;
 use crate::state::{LifecycleInput, PeerInput, Shard, wake, wake_briefly};
@@ -219,7 +220,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
     let should_step = match message.msg_type() {
         _ if message.term < peer.role.term => true,
-        kind if peer.abstains_from(&shard.ctx, kind, conf_ver) => false,
+        kind if is_abstained_from(kind, &envelope.extra_ctx) && peer.abstains(&shard.ctx) => false,
         MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
         // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.
