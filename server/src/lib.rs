@@ -74,6 +74,7 @@ pub use gc::lock_scan::{ScanFailure, scan_locks};
 pub use ident::NodeIdent;
 pub use log_dir::move_node_logs;
 pub use log_repair::check_node_logs;
+pub use lost_entries::has_quorum_without;
 pub use node::{EngineSource, Node, NodeReady};
 pub use service::{BackupConfig, CdcConfig, LogBackupConfig, MeteringConfig, ServiceConfig};
 pub use status::{StatusReport, metric_families};

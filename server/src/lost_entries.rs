@@ -117,7 +117,8 @@ pub(crate) async fn may_rebuild(node: &Node, pd: &PdClient, store: u64, loss: &L
     }
 }
 
-fn has_quorum_without(region: &Region, store: u64) -> bool {
+/// Returns whether the voters of `region` on other stores than `store` are a quorum.
+pub fn has_quorum_without(region: &Region, store: u64) -> bool {
     [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|joint| {
         let voters = || region.peers.iter().filter(|peer| [PeerRole::Voter, joint].contains(&peer.role()));
         2 * voters().filter(|peer| peer.store_id != store).count() > voters().count()

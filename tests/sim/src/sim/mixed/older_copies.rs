@@ -1,12 +1,13 @@
-//! A node returns with older copies of its files, as from a volume snapshot: first its engines, then its whole disk.
+//! A node returns with older copies of its files, as from a volume snapshot: first an engine, then its whole disk.
 //!
 //! No start can tell a whole disk that is older. So the other replicas first get all that the node had acknowledged, and
 //! the checks of the run then require that the node gets it back.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use base::{ShardId, StoreId};
 use shard::stored_peers;
 
 use crate::sim::Cluster;
@@ -17,11 +18,11 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 impl Cluster {
     pub(super) fn run_older_copies(&mut self) {
-        let index = self.draw_node();
         if self.is_fit_for_loss() {
-            self.return_with_older_engines(index);
+            self.return_with_older_engine();
         }
         if self.is_fit_for_loss() {
+            let index = self.draw_node();
             self.return_with_older_disk(index);
         }
     }
@@ -42,17 +43,48 @@ impl Cluster {
         true
     }
 
-    /// If the node refuses the copies, or finds its log corrupt beside them, the administrator puts the engines back.
-    fn return_with_older_engines(&mut self, index: usize) {
+    /// Waits a while, and draws a node and one of its shards. It prefers one that a region has just migrated to, since no
+    /// log can redo that.
+    fn draw_changed_shard(&mut self) -> (usize, ShardId) {
+        let before = self.migrated_peers();
+        for _ in 0..self.prng.range(5, 80) {
+            self.run_for(Duration::from_millis(100));
+            if let Some((index, shard, ..)) = self.migrated_peers().difference(&before).next() {
+                self.wait_ms(100, 1000);
+                return (*index, *shard);
+            }
+        }
+        let index = self.draw_node();
+        (index, ShardId(self.prng.below(self.nodes[index].engines.current().len().max(1) as u64) as u32))
+    }
+
+    /// Returns the node, shard, region and migration number of each peer that has migrated.
+    fn migrated_peers(&self) -> BTreeSet<(usize, ShardId, u64, u64)> {
+        let mut migrated = BTreeSet::new();
+        for (index, node) in self.nodes.iter().enumerate() {
+            let store = StoreId(node.serving_store.load(Ordering::Relaxed));
+            for (shard, engine) in (0..).map(ShardId).zip(node.engines.current()) {
+                let peers = stored_peers(&engine, store).unwrap_or_default();
+                let peers = peers.iter().filter(|peer| peer.migration_number > 0);
+                migrated.extend(peers.map(|peer| (index, shard, peer.region.id, peer.migration_number)));
+            }
+        }
+        migrated
+    }
+
+    /// If the node refuses the copy, or finds its log corrupt beside it, the administrator puts the engine back.
+    fn return_with_older_engine(&mut self) {
+        let mut copies = Vec::from_iter(self.nodes.iter().map(|node| node.engines.copy(false)));
+        let (index, shard) = self.draw_changed_shard();
         let (node, engines) = (self.nodes[index].sim, self.nodes[index].engines.clone());
-        let older = engines.copy(false);
-        self.wait_ms(500, 8000);
         if self.prng.one_in(2) {
             self.sim.stop(node);
             self.sim.run_until(RECOVERY_LIMIT, || !self.sim.running(node));
         }
         self.cut_power(index);
-        let current = engines.replace(older);
+        let mut mixed = engines.copy(false);
+        mixed.extend(copies[index].remove_entry(&shard).filter(|_| mixed.contains_key(&shard)));
+        let current = engines.replace(mixed);
         engines.set_detached_files(true);
         self.restart_node(index);
         let serves = || self.nodes[index].serving_store.load(Ordering::Relaxed) != 0;
@@ -80,7 +112,7 @@ impl Cluster {
         let is_replicated = self.has_three_voters_everywhere();
         self.cut_power(index);
         self.wait_ms(500, 1000);
-        if is_replicated && self.others_catch_up() {
+        if is_replicated && self.others_catch_up() && self.others_have_quorums(index) {
             base::rare::reached("older copy of a whole node");
             self.is_log_corrupted.set(true);
             self.nodes[index].config.shard.raft.panic_on_log_loss = false;
@@ -115,6 +147,13 @@ impl Cluster {
                 running.all(|store| applied.get(&(region.id, store)) >= due.get(&region.id))
             })
         })
+    }
+
+    /// Returns whether each region on the running nodes can elect a leader without node `index`. One that needs it, and is
+    /// changing its voters, would wait for an administrator.
+    fn others_have_quorums(&self, index: usize) -> bool {
+        let store = self.nodes[index].serving_store.load(Ordering::Relaxed);
+        self.views().iter().flat_map(|view| view.regions()).all(|region| server::has_quorum_without(&region, store))
     }
 
     /// Returns the applied index of each replica on the running nodes, by region and store.
