@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use basalt::config::ServeArgs;
 use basalt::config::{Config, FAULT_LABEL, LiveConfig, Machine, Notes, Origin, Role, Sizing, check_overrides};
 use basalt::engine::RocksSource;
 use basalt::launch::{self, Launch};
 use basalt::logging::LogFilter;
+use pd_client::Inheritance;
 use server::{ConfigSource as _, DEFAULT_MAILBOX_CAPACITY, Node, NodeConfig, NodeIdent, NodeReady, run_core};
 
 pub(crate) fn run(args: ServeArgs) -> Result<()> {
@@ -35,7 +36,15 @@ pub(crate) fn run(args: ServeArgs) -> Result<()> {
         return launch::print(&format!("{:#}", config.info()));
     }
     config.check_required()?;
-    launch.run(&config.data_dir, |log_filter| run_node(&args, &config, &notes, log_filter))
+    launch.run(&config.data_dir, |log_filter| {
+        let mut inherited = None;
+        while let Some(next) = run_node(&args, &config, &notes, log_filter.clone(), inherited.clone())? {
+            ensure!(inherited.as_ref() != Some(&next), "failed to inherit the cluster facts {:?}", next.facts);
+            tracing::info!(facts = ?next.facts, "starting again to inherit the cluster facts");
+            inherited = Some(next);
+        }
+        Ok(())
+    })
 }
 
 /// Applies the overrides in the data directory, and logs them.
@@ -51,7 +60,19 @@ fn open_live_config(origin: Origin) -> Result<Arc<LiveConfig>> {
     Ok(Arc::new(live))
 }
 
-fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilter) -> Result<()> {
+/// Runs the node until it stops. Returns the cluster's values if it must start again with them as `inherited`.
+fn run_node(
+    args: &Arc<ServeArgs>,
+    config: &Config,
+    notes: &Notes,
+    log: LogFilter,
+    inherited: Option<Inheritance>,
+) -> Result<Option<Inheritance>> {
+    let inherit = move |(mut config, notes): (Config, Notes)| -> Result<(Config, Notes)> {
+        inherited.iter().try_for_each(|values| config.inherit(notes.absent_keys(), values))?;
+        Ok((config, notes))
+    };
+    let (config, notes) = &inherit((config.clone(), notes.clone()))?;
     let machine = Machine::detect();
     let mut sizing = Sizing::new(config, &machine, args.cores, NodeIdent::stored_shards(&config.data_dir))?;
     tracing::info!(?machine, budget = ?sizing.budget, "detected resource limits");
@@ -75,7 +96,7 @@ fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilte
     }
     let reload = args.common.config.is_some().then(|| {
         let args = args.clone();
-        Box::new(move || Config::for_node(&args)) as _
+        Box::new(move || Config::for_node(&args).and_then(&inherit)) as _
     });
     let live = open_live_config(Origin { config: config.clone(), notes: notes.clone(), sizing, machine, log, reload })?;
     let (config, sizing) = live.effective();
@@ -95,6 +116,7 @@ fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilte
         cores,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: config.api(),
+        absent: notes.absent_keys(),
         labels: config.labels.clone().into_iter().chain(fault_label).collect(),
         shard: sizing.shard.clone(),
         service: sizing.service,
@@ -128,7 +150,7 @@ fn run_node(args: &Arc<ServeArgs>, config: &Config, notes: &Notes, log: LogFilte
             run_core(main_node.clone(), core)
         },
     )?;
-    node.failure().map_or(Ok(()), |reason| Err(anyhow!(reason)))
+    node.failure().map_or(Ok(node.inheritance().cloned()), |reason| Err(anyhow!(reason)))
 }
 
 fn print_ready(ready: NodeReady) {

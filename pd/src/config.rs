@@ -76,6 +76,10 @@ pub struct PdConfig {
     pub journal: JournalConfig,
     /// Server limits and certificates. With certificates the port accepts only TLS.
     pub server: net::ServerConfig,
+    /// The keys that inherit the cluster's value.
+    pub absent: pd_client::AbsentKeys,
+    /// The configured names, which also apply to an inherited mode of authorization.
+    pub server_names: pd_client::ServerNames,
     /// Injected bugs, for tests.
     pub faults: Faults,
 }

@@ -1,6 +1,7 @@
 //! Why a member fails to start or stops.
 
 use crate::storage::JournalError;
+use pd_client::{FactConflict, Inheritance};
 use pd_core::raft::{NodeError, PersistentStateError};
 use pd_core::state::LoadError;
 use std::io;
@@ -25,6 +26,13 @@ pub enum PdError {
     Group(#[from] GroupError),
     #[error("cannot join the group: {0}")]
     Join(proto::rpc::Status),
+    #[error(transparent)]
+    Conflict(#[from] FactConflict),
+    /// [`PdServer::start`](crate::PdServer::start) handles this by starting again.
+    #[error("the member must inherit the cluster facts")]
+    Inherits(Box<Inheritance>),
+    #[error("failed to inherit the cluster's security.authorization")]
+    Authorization(#[source] net::TlsError),
     /// The member was removed while running.
     #[error("this member was removed from its group and has stopped serving")]
     Removed,

@@ -3,7 +3,7 @@
 use crate::config::PdConfig;
 use crate::error::{GroupError, PdError};
 use crate::member::{
-    InitialCluster, LocalInfo, Member, RestHandler, fetch_member_urls, force_new_group, join, legacy_group_id,
+    InitialCluster, LocalInfo, Member, RestHandler, facts, fetch_member_urls, force_new_group, join, legacy_group_id,
     member_names, new_cluster_id, scheme, single_member_group_id, with_scheme,
 };
 use crate::metrics::PdMetrics;
@@ -49,9 +49,16 @@ impl PdServer {
     /// Reads the journal, binds the port and serves on the current core. Clients can connect once this returns. A sole
     /// voter is the leader by then. Other members may still be electing one or, in a new group, waiting for all initial
     /// members. A member found to have lost its data stops later; see [`PdServer::failed`].
-    pub fn start(config: PdConfig) -> LocalFuture<Result<PdServer, PdError>> {
+    pub fn start(mut config: PdConfig) -> LocalFuture<Result<PdServer, PdError>> {
         // The box has the member's tasks compiled in this crate, and not in each caller's.
-        Box::pin(PdServer::open_and_serve(config))
+        Box::pin(async move {
+            loop {
+                match Box::pin(PdServer::open_and_serve(config.clone())).await {
+                    Err(PdError::Inherits(inherited)) => facts::inherit(&mut config, &inherited)?,
+                    started => return started,
+                }
+            }
+        })
     }
 
     async fn open_and_serve(config: PdConfig) -> Result<PdServer, PdError> {
@@ -70,6 +77,7 @@ impl PdServer {
         let url = advertised_url(&config, addr)?;
         config.server.tls.iter().for_each(|tls| tls.advertise(&[&url]));
         let (local, persisted) = load(&config, &recovered, &url).await?;
+        Box::pin(facts::admit_member(&config, &persisted)).await?;
         let node_config = NodeConfig {
             tick: config.raft_tick,
             raft: raftstore::RaftConfig {
@@ -231,7 +239,7 @@ async fn load(config: &PdConfig, recovered: &Recovered, url: &str) -> Result<(Lo
         return Err(GroupError::NothingToForce.into());
     }
     let mut persisted = if is_new && !config.join.is_empty() {
-        join(config, url).await.map_err(PdError::Join)?
+        Box::pin(join(config, url)).await?
     } else if is_new || recovered.is_first_version {
         bootstrap(config, recovered, url, initial.as_ref())?
     } else {

@@ -44,6 +44,8 @@ pub struct NodeConfig {
     pub mailbox_capacity: usize,
     /// The API version, which determines how raw keys and values are encoded.
     pub api: ApiMode,
+    /// The keys of the cluster facts that inherit the cluster's value.
+    pub absent: pd_client::AbsentKeys,
     /// `metapb.Store.labels`.
     pub labels: Vec<(String, String)>,
     pub shard: ShardConfig,

@@ -24,6 +24,7 @@ impl Config {
                 .or(Some(shard::MaintenanceConfig::default().scrub_bytes_per_second)),
             block_cache: Some(sizing.block_cache_bytes),
             enable_ttl: self.enable_ttl || self.api_version == 2,
+            data_encryption_method: sizing.log.encryption.method(),
             max_key_size: sizing.shard.key_bytes_max as u64,
             raft_entry_max_size: sizing.shard.entry_max_bytes,
             region_max_size: Some(sizing.shard.region_max_bytes),

@@ -9,6 +9,7 @@ mod connections;
 mod data_dir;
 mod effective;
 mod encryption;
+mod facts;
 mod file;
 #[cfg(test)]
 mod file_tests;

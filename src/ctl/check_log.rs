@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use proto::metapb;
 use serde_json::json;
 use server::NodeIdent;
+use shard::ApiMode;
 
 use super::cluster::Cluster;
 use super::console::Console;
@@ -39,7 +40,11 @@ pub(super) async fn run(
     connect: impl AsyncFnOnce() -> Result<Cluster>,
     console: &Console,
 ) -> Result<()> {
-    let config = Config::load(args.config.as_deref())?;
+    let mut config = Config::load(args.config.as_deref())?;
+    // The node may have inherited its format. The check of the logs reports an unreadable `node.json`.
+    if let (ApiMode::V1, Ok(Some(ident))) = (config.api(), NodeIdent::load(&args.data_dir).await) {
+        (config.api_version, config.enable_ttl) = (if ident.api == "V2" { 2 } else { 1 }, ident.api != "V1");
+    }
     // O_DIRECT matters only to a running node, which checks for it itself.
     executor::LogFile::allow_buffered(true);
     let sizing = crate::config::Sizing::new(&config, &crate::config::Machine::detect(), 1, 0)?;

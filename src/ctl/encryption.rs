@@ -52,7 +52,7 @@ async fn store_report(cluster: &Cluster, address: &str) -> Result<Value> {
 }
 
 /// Only `/metrics` describes the member that is asked instead of the leader.
-async fn member_report(cluster: &Cluster, address: &str) -> Result<Value> {
+pub(super) async fn member_report(cluster: &Cluster, address: &str) -> Result<Value> {
     let metrics = fetch(cluster, address, "/metrics").await?;
     let metrics = str::from_utf8(&metrics).context("its metrics are not text")?;
     let method = metrics.lines().find_map(|line| line.strip_prefix("pd_encryption_info{method=\"")?.split('"').next());

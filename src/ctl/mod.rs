@@ -8,6 +8,7 @@ mod consistency;
 mod console;
 mod encryption;
 pub(crate) mod escape;
+mod facts;
 mod flashback;
 mod gc;
 mod health;
@@ -85,6 +86,11 @@ enum CtlCommand {
     Upgrade {
         #[command(subcommand)]
         command: Option<upgrade::UpgradeCommand>,
+    },
+    /// Show and change the cluster facts: the data format, and the protections that every process must have.
+    Facts {
+        #[command(subcommand)]
+        command: Option<facts::FactsCommand>,
     },
     /// Show the encryption method of each store and PD member, and how much of its data is still plain text.
     Encryption,
@@ -203,6 +209,9 @@ async fn dispatch(args: CtlArgs, command_line: fn() -> clap::Command) -> Result<
         CtlCommand::Stores => connect().await?.stores(console).await,
         CtlCommand::Upgrade { command } => {
             Box::pin(upgrade::run(command.unwrap_or(upgrade::UpgradeCommand::Status), &connect().await?, console)).await
+        }
+        CtlCommand::Facts { command } => {
+            Box::pin(facts::run(command.unwrap_or(facts::FactsCommand::Show), &connect().await?, console)).await
         }
         CtlCommand::Encryption => encryption::run(&connect().await?, console).await,
         CtlCommand::Regions { limit } => connect().await?.regions(limit, console).await,

@@ -181,6 +181,7 @@ def test_no_file_shows_what_any_path_has_written(start, folder, tmp_path):
         secrets.assert_whole(cluster)
         assert raw_read(cluster, raw) == raw
         assert secrets.marker in etcd(cluster, "Range", prefix)
+        Ctl(cluster.pd_address)("facts", "set", "gc-life-time", "1s")
     config += 'basalt.gc-life-time = "1s"\nbasalt.gc-poll-interval = "200ms"\n'
     with start("encrypted", config=config, keeps_data=True, nodes=3, cores=2):
         files = list(root.rglob("gc-horizons"))
@@ -223,6 +224,8 @@ def test_existing_data_is_encrypted_while_starts_are_killed(tmp_path):
             secrets.assert_whole(cluster)
             assert secrets.leaks(tmp_path) == []
 
+    with running(tmp_path, settings(key=new)) as cluster:
+        Ctl(cluster.pd_address)("facts", "set", "encryption", "off")
     with running(tmp_path, settings("plaintext", new)) as cluster:
         secrets.write(cluster)
         secrets.assert_whole(cluster)

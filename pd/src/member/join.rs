@@ -1,9 +1,12 @@
 //! Joining a running group with an empty data directory.
 
 use super::conf_change::from_wire;
+use super::facts;
 use super::group::with_scheme;
 use crate::config::PdConfig;
+use crate::error::PdError;
 use net::{Channel, ChannelConfig};
+use pd_client::Past;
 use pd_core::raft::{Membership, PersistentState, strip_scheme};
 use proto::memberpb::{MemberAction, MemberRequest, MemberResponse, MembersClient};
 use proto::rpc::{CallContext, Code, Status};
@@ -19,8 +22,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Requests that the group add this member, which listens at `url`.
 ///
 /// # Errors
-/// The group's rejection, or the last error if it stays unreachable.
-pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState, Status> {
+/// The group's rejection, or the last error if it stays unreachable. The cluster facts are checked first, so that a
+/// refused member leaves no trace in the group.
+pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState, PdError> {
     let action = MemberAction::Join.into();
     let request = MemberRequest { action, name: config.name.clone(), url: url.to_owned(), ..MemberRequest::default() };
     let deadline = executor::now() + JOIN_TIMEOUT;
@@ -28,20 +32,27 @@ pub(crate) async fn join(config: &PdConfig, url: &str) -> Result<PersistentState
         let mut last = Status::unavailable("--join names no other member");
         // Skip this member's own URL: the port is bound but not yet served.
         for member in config.join.iter().filter(|member| strip_scheme(member) != strip_scheme(url)) {
-            match send_request(config, member, &request, REQUEST_TIMEOUT).await {
+            let outcome = match Box::pin(facts::fetch(config, member)).await {
+                Ok(record) => {
+                    record.iter().try_for_each(|record| facts::admit(config, record, Past::New))?;
+                    send_request(config, member, &request, REQUEST_TIMEOUT).await
+                }
+                Err(status) => Err(status),
+            };
+            match outcome {
                 Ok(response) => {
                     let members = response.members.iter().map(from_wire).collect::<Option<Vec<_>>>();
-                    let members = members
-                        .ok_or_else(|| Status::internal("the group runs a newer version; upgrade this member"))?;
+                    let newer = || Status::internal("the group runs a newer version; upgrade this member");
+                    let members = members.ok_or_else(|| PdError::Join(newer()))?;
                     let membership = Membership::new(response.group, members, response.removed);
                     return Ok(PersistentState::joining(response.id, membership));
                 }
                 Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => last = status,
-                Err(status) => return Err(status),
+                Err(status) => return Err(PdError::Join(status)),
             }
         }
         if executor::now() >= deadline {
-            return Err(last);
+            return Err(PdError::Join(last));
         }
         executor::sleep(RETRY_INTERVAL).await;
     }

@@ -12,6 +12,7 @@
 //!   etcd               etcd's API on every member
 //!   region_queries     QueryRegion on every member
 //!   bootstrap          the start of a new group
+//!   facts              the check of the cluster facts at a start
 //!   force              a new group from the survivor of an old one
 //! ```
 
@@ -19,6 +20,7 @@ mod bootstrap;
 mod conf_change;
 mod dispatch;
 mod etcd;
+pub(crate) mod facts;
 mod force;
 mod group;
 mod handlers;

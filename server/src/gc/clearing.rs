@@ -39,7 +39,7 @@ pub(super) fn before(ts: u64, age: Duration) -> u64 {
 ///
 /// Only a transaction that is older than the GC life time is aborted. A client's safe point waits for the others.
 pub(super) async fn clear(node: &Node, pd: &PdClient, targets: &GcPoints) -> Result<Clearance, PdClientError> {
-    let life_time = node.config.shard.gc.life_time;
+    let life_time = crate::node::facts::gc_life_time(node, pd).await?;
     let expired_below = if life_time.is_zero() { 0 } else { before(pd.timestamps(1).await?, life_time) };
     let version = if node.config.api == ApiMode::V2 { ApiVersion::V2 } else { ApiVersion::V1 };
     let client = Client::new(pd.clone(), node.config.channel_config(), version, TIMEOUTS);

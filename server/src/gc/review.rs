@@ -82,7 +82,8 @@ impl Review {
             true if pd.has_tidb().await? => Driver::Tidb,
             true => Driver::Nodes,
         };
-        let (keys, now, life_time) = (pd.gc_keys().await?, pd.timestamps(1).await?, node.config.shard.gc.life_time);
+        let (keys, now, life_time) =
+            (pd.gc_keys().await?, pd.timestamps(1).await?, crate::node::facts::known_gc_life_time(node));
         let facts = Facts { driver, life_time, now, safe_points, obstacles: &record.obstacles, keys: &keys };
         coordinator.gc_notices.replace(self.notices(&facts, executor::now()));
         Box::pin(self.help_client(node, pd, &facts, record)).await

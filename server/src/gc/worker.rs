@@ -21,7 +21,7 @@ use shard::{ApiMode, CoreHost};
 use super::clearing::{before, clear};
 use crate::coordinator::Coordinator;
 use crate::coordinator::deadlock::leads_first_region;
-use crate::node::Node;
+use crate::node::{Node, facts};
 
 /// The longest interval between two rounds, the same as TiDB's.
 const PERIOD_MAX: Duration = Duration::from_secs(600);
@@ -30,15 +30,14 @@ const CLIENT_CACHE_TTL: Duration = Duration::from_secs(100);
 
 /// Returns whether the nodes advance the safe point unless TiDB does.
 pub(super) fn is_enabled(node: &Node) -> bool {
-    !node.config.shard.gc.life_time.is_zero() && node.config.api != ApiMode::V1Ttl
+    !facts::known_gc_life_time(node).is_zero() && node.config.api != ApiMode::V1Ttl
 }
 
 /// Periodically advances the safe point to the GC life time ago.
 pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
-    let (Ok(host), Ok(pd), true) = (coordinator.host(), coordinator.pd(), is_enabled(&node)) else { return };
+    let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
     loop {
-        let percent = executor::with_rng(|rng| rng.range(80, 121));
-        executor::sleep((node.config.shard.gc.life_time / 6).min(PERIOD_MAX) * percent as u32 / 100).await;
+        wait_for_round(&node).await;
         // A standby gets its primary's safe points.
         let is_owned = coordinator.mirror.record().is_some_and(|record| record.is_standby() || record.has_tidb);
         if is_owned || !leads_first_region(&coordinator).await {
@@ -50,13 +49,26 @@ pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     }
 }
 
+/// Waits for a sixth of the life time, which may change meanwhile, and for as long as the worker is disabled.
+async fn wait_for_round(node: &Node) {
+    let (started, percent) = (executor::now(), executor::with_rng(|rng| rng.range(80, 121)) as u32);
+    loop {
+        let period = (facts::known_gc_life_time(node) / 6).min(PERIOD_MAX) * percent / 100;
+        let left = if is_enabled(node) { (started + period).since(executor::now()) } else { facts::POLL_INTERVAL };
+        if left.is_zero() {
+            return;
+        }
+        executor::sleep(left.min(facts::POLL_INTERVAL)).await;
+    }
+}
+
 /// Runs one round. A scope is the cluster or a keyspace with its own safe point. Each scope advances independently, and
 /// a failure in one does not stop the others.
 async fn round(node: &Node, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
-    if pd.has_tidb().await? {
+    let life_time = facts::gc_life_time(node, pd).await?;
+    if life_time.is_zero() || pd.has_tidb().await? {
         return Ok(());
     }
-    let life_time = node.config.shard.gc.life_time;
     let now = pd.timestamps(1).await?;
     let oldest = before(now, life_time);
     let safe_points = pd.gc_safe_points(node.config.api == ApiMode::V2).await?;

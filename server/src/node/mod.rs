@@ -13,6 +13,7 @@
 //! migration can leave a region on two shards, so the coordinator picks one copy and has the other erased.
 
 pub(crate) mod destroyed;
+pub(crate) mod facts;
 mod log_checkpoints;
 
 use std::path::{Path, PathBuf};
@@ -131,6 +132,9 @@ pub struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) source: Arc<dyn EngineSource>,
     pub(crate) ident_file: IdentFile,
+    /// The node's copy of the cluster facts, once it has reached PD.
+    pub(crate) facts: arc_swap::ArcSwapOption<pd_client::FactsRecord>,
+    pub(crate) inheritance: OnceLock<pd_client::Inheritance>,
     /// The log directory, if it is on another device. Set before the shards open.
     pub(crate) log_disk: OnceLock<PathBuf>,
     /// Whether this node posts the notice of an upgrade that is neither finalized nor held.
@@ -178,6 +182,8 @@ impl Node {
         let starts = receivers.map(|(mailbox, commands)| Some(CoreStart { commands, mailbox })).collect();
         Arc::new(Node {
             ident_file: IdentFile::new(config.data_dir.clone()),
+            facts: Default::default(),
+            inheritance: OnceLock::new(),
             log_disk: OnceLock::new(),
             reminds_of_upgrade: AtomicBool::new(false),
             settings: ArcSwap::from_pointee(settings),
@@ -207,6 +213,12 @@ impl Node {
     /// Returns the error that stopped the node, if any.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the cluster's values if the node has ended, before it opened a shard, because its absent keys inherit them.
+    /// The caller must then run a new node with them.
+    pub fn inheritance(&self) -> Option<&pd_client::Inheritance> {
+        self.inheritance.get()
     }
 
     /// Returns the current settings.

@@ -7,6 +7,7 @@ mod pd_probe;
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ use crate::error::{lock_error, pd_error};
 use crate::ident::identify;
 use crate::inventory::Inventory;
 use crate::log_dir::{self, Logs};
-use crate::node::{FromCore, ToCore};
+use crate::node::{FromCore, ToCore, facts};
 use crate::pd::heartbeat::{region_heartbeats, store_heartbeats};
 use crate::pd::{keyspace_bounds, resolved_ts, watermarks};
 use crate::shutdown::{self, DRAIN_GRACE, DRAIN_LIMIT, wait_all_drained, wait_all_evicted};
@@ -44,7 +45,10 @@ const PD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs the coordinator from start-up to shutdown. An error stops the node.
 pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>, mut from_cores: MailboxReceiver<FromCore>) {
     let mut drained = BTreeSet::new();
-    if let Err(error) = serve(&node, coordinator, &mut from_cores, &mut drained).await {
+    // A node that inherits has opened no shard, so its cores end without a shutdown of the process.
+    if let Err(error) = serve(&node, coordinator, &mut from_cores, &mut drained).await
+        && node.inheritance().is_none()
+    {
         node.fail(error.to_string());
     }
     for sender in &node.to_cores {
@@ -75,10 +79,12 @@ async fn serve(
     // Two processes sharing a data directory would be two stores with the same id.
     let lock = executor::fs::lock_dir(data_dir).await.map_err(|error| lock_error(data_dir, error))?;
     // The cores write to their shards after this function has returned, so only the end of the process may release the
-    // lock. A simulated node has no process of its own.
-    if executor::io_kind() != executor::IoKind::Sim {
-        std::mem::forget(lock);
-    }
+    // lock. A simulated node has no process of its own, and one that inherits is followed by another in the same process.
+    let _lock = DropGuard::new(lock, |lock| {
+        if executor::io_kind() != executor::IoKind::Sim && node.inheritance().is_none() {
+            std::mem::forget(lock);
+        }
+    });
     crate::encryption::load_keys(data_dir, node.config.encryption()).await?;
     let mut logs = Box::pin(Logs::find_for_start(&node.config)).await?;
     crate::drain::resume_removal(node).await?;
@@ -123,6 +129,7 @@ async fn serve(
     let registered = retry_while_pd_is_down(async || {
         bootstrap::bootstrap(&coordinator, &store, &node.config, &is_new_cluster).await?;
         compatibility::check(&node.config, &coordinator.pd()?, Some(store.id)).await?;
+        Box::pin(facts::register(node, &coordinator.pd()?, &store)).await?;
         coordinator.pd()?.put_store(store.clone(), start.as_ref()).await.map_err(pd_error)?;
         crate::mirror::load(node, &coordinator).await?;
         // The node must know the removed stores before it accepts their connections.
@@ -150,6 +157,7 @@ async fn serve(
         spawn_background(crate::pd::resource_groups::follow(node.clone(), coordinator.clone())),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
         spawn_background(watermarks::follow(coordinator.clone(), data_dir.clone(), store.clone(), start)),
+        spawn_background(facts::follow(node.clone(), coordinator.pd()?, store.clone())),
         spawn_background(report_splits(coordinator.clone())),
         spawn_background(disk_monitor::watch(node.clone(), coordinator.clone())),
         spawn_background(gc::safe_point::watch(node.clone(), coordinator.clone())),
@@ -206,6 +214,7 @@ async fn start(
         // A refusal at this point leaves the directory free for another cluster.
         retry_while_pd_is_down(async || compatibility::check(&node.config, &pd, None).await).await?;
     }
+    retry_while_pd_is_down(async || Box::pin(facts::admit(node, &pd)).await).await?;
     let (config, mut full_disks) = (&node.config, Vec::new());
     if reserve_files::release_for_start(config, &config.data_dir).await {
         full_disks.push(config.data_dir.clone());

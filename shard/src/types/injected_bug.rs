@@ -283,6 +283,8 @@ pub enum InjectedBug {
     RangeDeleteIgnoresKind,
     /// A prewrite with the start timestamp of another transaction counts as its repetition.
     SharedStartTsAccepted,
+    /// A node starts with its own settings, whatever the cluster facts are.
+    ClusterFactsIgnored,
 }
 
 /// Other names that command-line options accept, including those of release 0.1.0.

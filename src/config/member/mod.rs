@@ -83,6 +83,8 @@ impl MemberConfig {
         server.initial_keyspaces = valid_keyspaces(&own.initial_keyspaces, &mut loader.notes);
         (server.name, server.data_dir) = (own.name.clone(), own.data_dir.clone());
         server.server.authorizer = shared.authorizer();
+        server.absent = super::facts::absent_keys(&Vec::from_iter(loader.keys()));
+        server.server_names = shared.server_names();
         server.election_delay = args.election_delay;
         server.journal.encryption = shared.encryption()?;
         if own.quota_backend_bytes > 0 {

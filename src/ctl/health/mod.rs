@@ -5,6 +5,7 @@
 //! time limit, and those to members and stores run concurrently.
 
 mod differences;
+pub(super) mod facts;
 mod members;
 mod notices;
 mod regions;
@@ -124,6 +125,9 @@ async fn check(cluster: &Cluster, report: &mut Report) {
     }
     if let Err(error) = Box::pin(notices::check(cluster, report)).await {
         report.unchecked("the log backup, the mirror, the change feeds and GC", &error);
+    }
+    if let Err(error) = Box::pin(facts::check(cluster, report)).await {
+        report.unchecked("the cluster facts", &error);
     }
     match Box::pin(scheduling::inspect(cluster)).await {
         Ok(facts) => report.add(facts.check()),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use base::{Instant, Prng, RegionId, StoreId};
 use executor::sim::{Link, Sim, SimConfig, SimNode};
-use server::{Node, NodeConfig, NodeReady, run_core};
+use server::{Node, NodeConfig, NodeReady};
 
 use super::durability::{Disks, NodeDisks};
 use super::encryption::MachineKeys;
@@ -421,7 +421,6 @@ impl Cluster {
                 base::rare::reached("store of an older release");
             }
         }
-        let cores = config.cores;
         config.pd = self.pd_addresses();
         config.log_dir = self.draw_log_dir(index);
         config.log.encryption = self.nodes[index].keys.next();
@@ -434,8 +433,8 @@ impl Cluster {
         let serving_store = self.nodes[index].serving_store.clone();
         serving_store.store(0, Ordering::Relaxed);
         let ready = move |ready: NodeReady| serving_store.store(ready.store_id, Ordering::Relaxed);
-        let node = Node::new(config, Arc::new(self.nodes[index].engines.clone()), ready);
-        self.sim.start(self.nodes[index].sim, cores, move |core| run_core(node.clone(), core));
+        let node = Node::new(config.clone(), Arc::new(self.nodes[index].engines.clone()), ready);
+        self.launch_node(index, config, node, self.restarts > 0);
     }
 
     pub(super) fn restart_node(&mut self, index: usize) {

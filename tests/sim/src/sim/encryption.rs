@@ -13,6 +13,15 @@ use encryption::{Encryption, MasterKey, Method, Settings, WrappingKey};
 use executor::sim::SimDisk;
 
 const METHODS: [Method; 4] = [Method::Plaintext, Method::Aes128Ctr, Method::Aes256Ctr, Method::Aes256Ctr];
+/// A start that draws no method lacks the key, and so encrypts once the cluster does.
+pub(super) const ABSENT_KEYS: pd_client::AbsentKeys = pd_client::AbsentKeys {
+    encryption_method: true,
+    api_version: false,
+    enable_ttl: false,
+    authorization_mode: false,
+    gc_life_time: false,
+    entry_max_size: false,
+};
 /// The alignment and the header's size of a block of the Raft log.
 const UNIT: usize = 4096;
 const HEADER: usize = 96;

@@ -122,6 +122,8 @@ features! {
     Mirror 20,
     /// A node returns with older copies of its engines, and then of its whole disk.
     OlderCopies 25,
+    /// Nodes restart without the keys of the cluster facts, and new nodes contradict the facts.
+    DifferingSettings 25,
 }
 
 impl Feature {

@@ -154,6 +154,7 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::FlushHoldsPoolThread => &[Raw, Throttling],
         InjectedBug::MirrorFenceAdmitsWrites | InjectedBug::RewindKeepsVersions => &[Mirror],
         InjectedBug::MirrorOmitsGaps => &[Mirror, Imports],
+        InjectedBug::ClusterFactsIgnored => &[Raw, Ttl, DifferingSettings],
         InjectedBug::PreVotesWakeFollowers => &[Raw, Hibernation],
         _ => return None,
     })

@@ -87,6 +87,7 @@ fn base_config(prng: &mut Prng) -> NodeConfig {
         cores: 1,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: ApiMode::V1,
+        absent: super::encryption::ABSENT_KEYS,
         labels: Vec::new(),
         shard: ShardConfig {
             region_max_keys: split_keys * 2,

@@ -127,6 +127,7 @@ impl Cluster {
             join: if generation == 0 || origin == Origin::Empty { Vec::new() } else { self.pd_addresses() },
             force_new_cluster: (origin == Origin::Forced).then_some(0),
             max_replicas: self.replicas as u32,
+            absent: super::encryption::ABSENT_KEYS,
             journal: pd::storage::JournalConfig { encryption: self.pd[index].keys.next(), ..Default::default() },
             faults: pd_core::raft::Faults {
                 bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TsoBoundNotPersisted),

@@ -160,6 +160,7 @@ pub(super) fn config(cores: usize) -> NodeConfig {
         cores,
         mailbox_capacity: DEFAULT_MAILBOX_CAPACITY,
         api: ApiMode::V1,
+        absent: Default::default(),
         labels: Vec::new(),
         shard: ShardConfig::default(),
         service: Default::default(),

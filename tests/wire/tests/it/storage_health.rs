@@ -172,6 +172,7 @@ fn space_is_reclaimed_after_overwrites_under_api_v2() {
         try_fill_with(&cluster, Api::RawV2, 0..KEYS / 16, 0, |number| value(number + round * KEYS)).expect("puts");
     }
     wait_for_ssts(&cluster, 0);
+    cluster.ctl(&["facts", "set", "gc-life-time", "3s"]);
     cluster.nodes[0].environment.push(("BASALT_BASALT__GC_LIFE_TIME".into(), "3s".into()));
     restart(&mut cluster, 0);
     wait_for("the SSTs to shrink", || sst_bytes(&cluster, 0) < 2 * MIB);

@@ -87,7 +87,7 @@ impl Site {
     fn restart(&self, sim: &Sim, prng: &mut Prng) {
         if !sim.running(self.pd) {
             let mut config = self.pd_config.clone();
-            config.journal.encryption = self.pd_keys.next();
+            (config.journal.encryption, config.absent) = (self.pd_keys.next(), crate::sim::encryption::ABSENT_KEYS);
             sim.start(self.pd, 1, move |_| Box::pin(pd_group::serve(config.clone())));
         }
         for node in self.nodes.iter().filter(|node| !sim.running(node.sim)) {

@@ -10,6 +10,7 @@
 mod careless_gc;
 mod corruption;
 mod coverage;
+mod differing_settings;
 mod lasting_faults;
 mod odd_round;
 mod older_copies;

@@ -18,14 +18,16 @@ impl Cluster {
             }
         }
         let mut level = self.first_level();
-        for fault in rounds {
+        for (round, fault) in rounds.iter().enumerate() {
             self.advance_upgrade(&mut level);
             if self.plan.has(Feature::WideArea) {
                 self.set_wide_area_links();
             }
             self.wait_ms(500, 2000);
             mirror.iter_mut().for_each(|mirror| mirror.inject(self));
+            let stray = self.start_stray(round);
             self.run_round(*fault);
+            stray.inspect(|stray| self.end_stray(stray));
             if let Some(mirror) = &mut mirror {
                 self.sim.heal_all();
                 mirror.heal(self);
