@@ -142,6 +142,11 @@ impl ClusterTime {
         !result.contains(&own)
     }
 
+    /// Returns whether the first vote is over.
+    pub fn is_known(&self) -> bool {
+        self.own.load(Ordering::Relaxed) != UNKNOWN
+    }
+
     /// Returns the time for TTLs, or `None` before the first vote.
     pub fn now(&self) -> Option<TimeBounds> {
         self.at(executor::now(), executor::unix_time())

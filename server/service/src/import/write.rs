@@ -66,7 +66,10 @@ pub(super) async fn receive_raw(
     let mut stager = Stager::start(importer, &SstMeta { cf_name: Cf::Default.name().into(), ..meta.clone() })
         .await?
         .limited_for(&importer.background, &context);
-    let (api, start) = (importer.host.node.api, executor::unix_time().seconds());
+    let api = importer.host.node.api;
+    let time = crate::raw::mode_of(api).has_ttl().then(|| crate::request::ttl_time(&importer.host)).transpose();
+    let start =
+        time.map_err(|error| Status::unavailable(error.to_string()))?.map_or(0, shard::read::TimeBounds::ttl_start);
     while let Some(request) = next(&mut requests).await? {
         let Some(raw_write_request::Chunk::Batch(batch)) = request.chunk else { return Err(misplaced_chunk()) };
         if api == ApiMode::V2 {

@@ -5,6 +5,8 @@ mod order;
 pub(crate) mod read;
 pub(crate) mod write;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use mvcc::Cf;
 use mvcc::raw::{RawMode, RawReader};
@@ -12,13 +14,33 @@ use proto::kvrpcpb::{self as kv, Context};
 use proto::rpc::LocalFuture;
 use proto::shallow::tag;
 
-use crate::request::Request;
+use crate::request::{Request, ttl_time};
+use crate::state::pd_clock::PD_TIMEOUT;
 use crate::types::command;
 use crate::types::response::{CommandError, Outcome};
+use shard::read::cluster_time;
 use shard::{ApiMode, RegionError, RegionRead, RemoteResponse, hex};
+
+const TIME_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serves an encoded raw or `SplitRegion` request on this core.
 pub(crate) fn execute(request: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteResponse> {
+    let lacks_time =
+        |request: &Request| request.mode().has_ttl() && !cluster_time(&request.service.host.node.resources).is_known();
+    if !lacks_time(&request) {
+        return dispatch(request, tag, body);
+    }
+    // The node has just started, and its first timestamp is on the way.
+    Box::pin(async move {
+        let deadline = executor::now() + PD_TIMEOUT;
+        while lacks_time(&request) && executor::now() < deadline {
+            executor::sleep(TIME_POLL_INTERVAL).await;
+        }
+        dispatch(request, tag, body).await
+    })
+}
+
+fn dispatch(request: Request, tag: u32, body: Bytes) -> LocalFuture<RemoteResponse> {
     match tag {
         tag::RAW_GET => request.serve(tag, body, async |r, m: kv::RawGetRequest| r.get(m).await),
         tag::RAW_BATCH_GET => request.serve(tag, body, async |r, m| r.batch_get(m).await),
@@ -60,6 +82,19 @@ impl Request {
         cf: &str,
         keys: impl IntoIterator<Item = &'a Bytes>,
     ) -> Outcome<RawReader> {
+        let (mode, cf) = (self.mode(), self.check_raw_keys(context, cf, keys)?);
+        // The clocks are read only if values can expire.
+        let now = if mode.has_ttl() { ttl_time(&self.service.host)?.earliest } else { 0 };
+        Ok(RawReader { mode, cf, now })
+    }
+
+    /// The checks of [`check_raw_request`](Self::check_raw_request), for a caller that has a reader.
+    pub(crate) fn check_raw_keys<'a>(
+        &self,
+        context: &Context,
+        cf: &str,
+        keys: impl IntoIterator<Item = &'a Bytes>,
+    ) -> Outcome<Cf> {
         let mode = self.mode();
         self.check_api(context)?;
         let cf = match (mode, cf) {
@@ -80,9 +115,7 @@ impl Request {
                 )));
             }
         }
-        // The clock is read only if values can expire.
-        let now = if mode.has_ttl() { executor::unix_time().seconds() } else { 0 };
-        Ok(RawReader { mode, cf, now })
+        Ok(cf)
     }
 
     fn check_api(&self, context: &Context) -> Outcome<()> {

@@ -37,7 +37,7 @@ impl Request {
             _ if !reader.mode.has_ttl() => {
                 Err(CommandError::Request("ttl is not enabled, but get put request with ttl".into()))
             }
-            ttl => Ok(reader.now.saturating_add(ttl)),
+            ttl => Ok(crate::request::ttl_time(&self.service.host)?.ttl_start().saturating_add(ttl)),
         }
     }
 

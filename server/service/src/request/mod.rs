@@ -170,13 +170,23 @@ impl Request {
 
     /// Like `leader_snapshot`, for a read at `ts`. A region in a flashback serves only reads whose `ts` is before the
     /// flashback.
-    pub(crate) async fn leader_snapshot_at(
+    pub(crate) fn leader_snapshot_at(
         &mut self,
         context: &Context,
         ts: TimeStamp,
+    ) -> impl Future<Output = Result<(Rc<Shard>, RegionRead), RegionError>> {
+        self.leader_snapshot_for(context, ts, ts)
+    }
+
+    /// Like `leader_snapshot_at`, with a timestamp of its own that the lease must cover.
+    pub(crate) async fn leader_snapshot_for(
+        &mut self,
+        context: &Context,
+        ts: TimeStamp,
+        lease_ts: TimeStamp,
     ) -> Result<(Rc<Shard>, RegionRead), RegionError> {
         let shard = self.shard(context)?;
-        shard::read::wait_for_lease_at(&shard, RegionId(context.region_id), ts).await?;
+        shard::read::wait_for_lease_at(&shard, RegionId(context.region_id), lease_ts).await?;
         let read = shard.read(context, ts)?;
         self.tracker.record_snapshot();
         Ok((shard, read))

@@ -37,6 +37,8 @@ const CLOSING: &str = "the node is shutting down";
 pub(crate) struct PdClock {
     /// The newest timestamp received from PD, and when it arrived.
     newest: Cell<Option<(TimeStamp, Instant)>>,
+    /// The highest timestamp that was allowed to be stored before the first of those.
+    unchecked: Cell<TimeStamp>,
     /// In the order of arrival. Each leaves within [`PD_TIMEOUT`] of the start of its round.
     waiters: RefCell<Vec<Waiter>>,
     started_rounds: Cell<u64>,
@@ -77,7 +79,8 @@ impl PdClock {
     pub(crate) fn above_stored(&self) -> TimeStamp {
         let estimate =
             self.newest.get().map(|(newest, at)| newest.millis() + executor::now().since(at).as_millis() as u64);
-        TimeStamp::from_millis(estimate.unwrap_or(0).max(executor::unix_time().millis()) + DRIFT_MS_MAX + 1)
+        let now_ms = estimate.unwrap_or_else(|| executor::unix_time().millis());
+        TimeStamp::from_millis((now_ms + DRIFT_MS_MAX).max(self.unchecked.get().millis()) + 1)
     }
 
     /// Returns whether PD has reached `ts`, by the estimate of its clock.
@@ -173,7 +176,11 @@ impl PdClock {
     pub(crate) async fn check_stored(self: &Rc<Self>, host: &Rc<CoreHost>, ts: TimeStamp) -> Result<(), StoredTsError> {
         // Until the first timestamp arrives, the node's own clock stands in, so that plain commits need no PD.
         let is_near_own_clock = || ts.millis() <= executor::unix_time().millis() + DRIFT_MS_MAX;
-        if self.is_plausible(ts) || self.newest().is_zero() && is_near_own_clock() {
+        if self.is_plausible(ts) {
+            return Ok(());
+        }
+        if self.newest().is_zero() && is_near_own_clock() {
+            self.unchecked.update(|highest| highest.max(ts));
             return Ok(());
         }
         self.confirm(host, ts, PD_TIMEOUT).await.map_err(StoredTsError::Unchecked)?;

@@ -80,11 +80,8 @@ impl Request {
     async fn checksum_snapshot(&mut self, context: &Context, ts: TimeStamp) -> Outcome<RegionRead> {
         self.wait_until_readable(context, ts).await?;
         self.admit_read(context, ts).await?;
-        let shard = self.shard(context)?;
-        shard::read::wait_for_lease_at(&shard, base::RegionId(context.region_id), ts).await?;
         // A region in a flashback serves reads from before the flashback, so timestamp zero always passes.
-        let read = shard.read(context, TimeStamp::ZERO)?;
-        self.tracker.record_snapshot();
+        let (_, read) = self.leader_snapshot_for(context, TimeStamp::ZERO, ts).await?;
         self.service.concurrency.update_max_ts(ts);
         Ok(read)
     }

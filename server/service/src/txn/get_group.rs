@@ -12,7 +12,7 @@ use prost::Message as _;
 use proto::kvrpcpb::{Context, GetResponse};
 use proto::shallow::tag;
 use proto::shallow::wire::Fields;
-use shard::read::lacks_lease;
+use shard::read::lease_end;
 use shard::{InjectedBug, KeyKind, RegionRead, Shard};
 
 use super::gc_horizon;
@@ -46,6 +46,8 @@ pub(crate) struct TxnGetGroup {
     shard: Rc<Shard>,
     read: RegionRead,
     view: RegionView,
+    /// The first timestamp that the lease cannot serve.
+    lease_end: TimeStamp,
     /// The encoded key of the current get.
     encoded: Vec<u8>,
     credit: u32,
@@ -62,9 +64,10 @@ impl TxnGetGroup {
         let (context, now) = (Context::decode(context.clone()).ok()?, executor::now());
         let request = Request::new(service.clone(), None, Tracker { arrived, ..Tracker::default() });
         let shard = request.shard(&context).ok()?;
-        if context.replica_read || context.stale_read || lacks_lease(&shard, RegionId(context.region_id)) {
+        if context.replica_read || context.stale_read {
             return None;
         }
+        let lease_end = lease_end(&shard, RegionId(context.region_id))?;
         let read = shard.read(&context, TimeStamp::MAX).ok()?;
         let (options, view) = (request.read_options(&context, 0), region_view(&read, Tier::Cache));
         let (encoded, credit) = (Vec::new(), INITIAL_CREDIT);
@@ -75,6 +78,7 @@ impl TxnGetGroup {
             shard,
             read,
             view,
+            lease_end,
             encoded,
             credit,
             served: 0,
@@ -118,7 +122,7 @@ impl TxnGetGroup {
 
     /// Checks a get against its region and the memory locks, and sets `encoded` and the timestamp. Returns its key.
     fn check(&mut self, body: &Bytes) -> Option<Bytes> {
-        let (key, ts) = parse(body).filter(|(_, ts)| !ts.is_zero())?;
+        let (key, ts) = parse(body).filter(|(_, ts)| !ts.is_zero() && (*ts < self.lease_end || ts.is_max()))?;
         let (concurrency, config) = (&self.request.service.concurrency, &self.shard.ctx.config);
         self.request.check_txn(&self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
         self.request.check_readable(&self.context, ts).ok()?;

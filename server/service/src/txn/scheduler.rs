@@ -218,11 +218,12 @@ impl Request {
         let pass = service.fences.enter(region, &encoded).await?;
         let started = executor::now();
         let read_ts = if enters_flashback { TimeStamp::ZERO } else { TimeStamp::MAX };
+        let lease_ts = if raises_max_ts_to.is_zero() { TimeStamp::MAX } else { raises_max_ts_to };
         let (read, (batch, mut output), met_stored_lock) = loop {
             if must_sync {
                 concurrency.sync(host, region).await?;
             }
-            let (shard, read) = self.leader_snapshot_at(context, read_ts).await?;
+            let (shard, read) = self.leader_snapshot_for(context, read_ts, lease_ts).await?;
             let status = shard.region_status(region);
             concurrency.update_max_ts(raises_max_ts_to);
             let locks = shard::locks::with_pessimistic_locks(&shard, region, |locks| locks.get_all(&*encoded));

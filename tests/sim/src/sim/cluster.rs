@@ -490,9 +490,15 @@ impl Cluster {
         self.nodes.iter().for_each(|node| self.sim.kill(node.sim));
         if self.plan.has(Feature::Ttl) {
             self.nodes.iter().for_each(|node| self.sim.step_clock(node.sim, workload::EXPIRY_STEP.as_nanos() as i64));
-            history.keys.expire();
+            self.pd.iter().for_each(|member| self.sim.step_clock(member.sim, workload::EXPIRY_STEP.as_nanos() as i64));
         }
         (0..self.nodes.len()).for_each(|index| self.restart_node(index));
+        if self.plan.has(Feature::Ttl) {
+            // The nodes believe their clocks once PD or the other nodes agree.
+            self.run_until_ok(RECOVERY_LIMIT, |_| Ok(()));
+            self.run_for(Duration::from_secs(5));
+            history.keys.expire();
+        }
         self.check_all(&history, "after one more crash", true);
         let undecided = match history.hot_keys.check() {
             Ok(undecided) => undecided,

@@ -59,7 +59,7 @@ impl Cluster {
         self.pd.iter().for_each(|machine| self.sim.step_clock(machine.sim, -3_600_000_000_000));
         let (outage, advanced) = self.observe_timestamps();
         assert!(outage <= OUTAGE_MAX, "seed {}: no timestamp for {outage:?}", self.seed);
-        let expected = WINDOW * 3 / 4..WINDOW;
+        let expected = WINDOW * 3 / 4..WINDOW * 101 / 100;
         assert!(expected.contains(&advanced), "seed {}: TSO advanced by {advanced:?} in {WINDOW:?}", self.seed);
     }
 

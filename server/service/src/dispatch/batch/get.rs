@@ -143,7 +143,7 @@ impl SharedRead {
 
     fn get(&mut self, body: &Bytes, burst: &Burst) -> Option<Bytes> {
         let key = key_of(body)?;
-        self.request.check_raw_request(&self.context, "", [&key]).ok()?;
+        self.request.check_raw_keys(&self.context, "", [&key]).ok()?;
         self.request.check_keys(&self.read, [&key]).ok()?;
         self.get_from_row_cache(&key, burst).or_else(|| self.get_from_block_cache(&key, burst))
     }

@@ -1,0 +1,95 @@
+"""A node and a PD, of which one has a wrong wall clock."""
+
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from client.clock import Clock
+from client.cluster import Cluster
+from client.patience import wait_for
+from client.protos import kv
+from client.servers import Server
+
+DAY = 86_400
+CONFIG = """
+storage.enable-ttl = true
+storage.reserve-space = "0MiB"
+storage.ttl-check-poll-interval = "1s"
+"""
+
+
+@contextmanager
+def running(root, pd_clock, node_clock):
+    (root / "node.toml").write_text(CONFIG)
+    with ExitStack() as stack:
+        flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}"]
+        pd = Server(stack, root / "pd.log", "pd", *flags, program=pd_clock.program).ready()
+        flags = ["--addr=127.0.0.1:0", "--status-addr=127.0.0.1:0", "--cores=1", "--no-pin", "--idle-spin-us=0"]
+        flags += [f"--pd={pd['address']}", f"--data-dir={root / 'node'}", f"--config={root / 'node.toml'}"]
+        node = Server(stack, root / "node.log", "serve", *flags, program=node_clock.program).ready()
+        cluster = Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": [node]})
+        stack.callback(cluster.close)
+        yield cluster
+
+
+@pytest.fixture
+def clocks(tmp_path):
+    return {name: Clock(tmp_path, name) for name in ("pd", "node")}
+
+
+def ask(cluster, request):
+    def served():
+        answer = cluster.client(request.key).ask(request)
+        return None if answer.HasField("region_error") else [answer]
+
+    return wait_for("the region to serve", served)[0]
+
+
+def put(cluster, key, ttl):
+    assert ask(cluster, kv.RawPutRequest(key=key, value=b"v", ttl=ttl)) == kv.RawPutResponse()
+
+
+def has(cluster, key):
+    return ask(cluster, kv.RawGetRequest(key=key)).value == b"v"
+
+
+def days_ahead(cluster):
+    return round(((cluster.timestamps(1) >> 18) / 1000 - time.time()) / DAY)
+
+
+@pytest.mark.parametrize("days", [2, -2])
+@pytest.mark.parametrize("wrong", ["pd", "node"])
+def test_one_wrong_clock_ends_no_ttl_and_moves_no_timestamp(tmp_path, clocks, wrong, days):
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"before", DAY)
+        put(cluster, b"brief", 2)
+        clocks[wrong].set(days * DAY)
+        put(cluster, b"during", DAY)
+        wait_for("a short TTL to end", lambda: not has(cluster, b"brief"))
+        assert has(cluster, b"before") and days_ahead(cluster) == 0
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"after a start", DAY)
+        assert has(cluster, b"before") and days_ahead(cluster) == 0
+    clocks[wrong].set(0)
+    with running(tmp_path, *clocks.values()) as cluster:
+        assert all(has(cluster, key) for key in (b"before", b"during", b"after a start"))
+
+
+def test_a_start_after_a_downtime_catches_up(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"key", DAY)
+    for clock in clocks.values():
+        clock.set(2 * DAY)
+    with running(tmp_path, *clocks.values()) as cluster:
+        assert days_ahead(cluster) == 2
+        wait_for("the TTL to end", lambda: not has(cluster, b"key"))
+
+
+def test_a_ttl_lasts_at_least_as_long_as_it_says(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()) as cluster:
+        for key in (b"early in a second", b"late in a second"):
+            time.sleep(0.7)
+            sent = time.time()
+            put(cluster, key, 1)
+            wait_for("the TTL to end", lambda key=key: not has(cluster, key))
+            assert time.time() - sent >= 1
