@@ -155,6 +155,8 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::MirrorFenceAdmitsWrites | InjectedBug::RewindKeepsVersions => &[Mirror],
         InjectedBug::MirrorOmitsGaps => &[Mirror, Imports],
         InjectedBug::ClusterFactsIgnored => &[Raw, Ttl, DifferingSettings],
+        InjectedBug::LostEntriesIgnored => &[Raw, OlderCopies],
+        InjectedBug::OlderEngineAccepted => &[Raw, Cores, Operators, OlderCopies],
         InjectedBug::PreVotesWakeFollowers => &[Raw, Hibernation],
         _ => return None,
     })
