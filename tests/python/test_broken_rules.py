@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 import pytest
-from client import calls
 from client.answers import abort_of, is_empty, lock_of, one_error, records
 from client.calls import MAX, batch_rollback, check_status, cleanup, commit, get, prewrite, put, resolve
 from client.cluster import Cluster
@@ -11,6 +10,8 @@ from client.codec import compose
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.protos import kv
+
+from client import calls
 
 ROLLBACKS = {
     "batch_rollback": batch_rollback,

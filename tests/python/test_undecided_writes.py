@@ -77,15 +77,21 @@ def test_at_its_deadline_a_raw_write_gets_an_error_that_no_client_retries(cluste
     with without_quorum(cluster, key) as client, Stream(client.store) as stream:
         client = client.using(max_execution_duration_ms=2000)
         before = client.store.metric("basalt_service_undetermined_total")
-        calls = [
-            client.begin(kv.RawDeleteRequest(key=key)),
-            client.begin(kv.DeleteRangeRequest(start_key=key + b"x", end_key=key + b"y")),
-        ]
+        call = client.begin(kv.RawDeleteRequest(key=key))
         answers = stream.ask(client.filled(kv.RawPutRequest(key=key + name, value=b"v")) for name in (b"a", b"b"))
-        for answer in [*answers, *(call.result() for call in calls)]:
+        for answer in [*answers, call.result()]:
             assert proposed(answer).error.startswith("result undetermined")
             assert not answer.HasField("region_error")
-        assert client.store.metric("basalt_service_undetermined_total") == before + 4
+        assert client.store.metric("basalt_service_undetermined_total") == before + 3
+
+
+@again_if_slow
+def test_at_its_deadline_a_range_delete_gets_an_error_that_no_client_retries(cluster, key):
+    with without_quorum(cluster, key) as client:
+        request = kv.DeleteRangeRequest(start_key=key + b"x", end_key=key + b"y")
+        answer = proposed(client.using(max_execution_duration_ms=2000).ask(request))
+        assert answer.error.startswith("result undetermined")
+        assert not answer.HasField("region_error")
 
 
 @again_if_slow

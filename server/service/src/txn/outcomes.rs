@@ -26,13 +26,13 @@ use shard::{InjectedBug, RegionError};
 impl Request {
     /// Returns whether the caller is known to ask the primaries itself.
     pub(super) fn is_trusted(&self, context: &Context) -> bool {
-        use InjectedBug::{AsyncCommitRollbackSkipsSecondaryCheck, OutcomesUnchecked, ResolveLockRollsBackCommitted};
+        // The check would make up for the bugs that misreport or misapply an outcome.
+        let masked = InjectedBug::RollbackWritesNoRecord..=InjectedBug::PrimaryOmitsSecondaries;
         context.request_origin() == RequestOrigin::TiDb
             || context.request_source == DIRECT_SOURCE
-            || matches!(
-                self.injected_bug(context),
-                Some(OutcomesUnchecked | ResolveLockRollsBackCommitted | AsyncCommitRollbackSkipsSecondaryCheck)
-            )
+            || self
+                .injected_bug(context)
+                .is_some_and(|bug| bug == InjectedBug::OutcomesUnchecked || masked.contains(&bug))
     }
 
     /// Like [`command`](Self::command), but fails if `work` would contradict the outcome of a transaction.

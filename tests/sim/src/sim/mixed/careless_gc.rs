@@ -7,15 +7,12 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::client::{Client, Error, Extent, LockPolicy};
-use base::codec::memcomparable;
 use base::{Prng, TimeStamp};
 use bytes::Bytes;
-use proto::command::RegionCommand;
 use proto::kvrpcpb as kv;
 
 use crate::sim::change_feeds::connect;
-use crate::sim::txn::FOREIGN_KEYSPACES;
+use crate::sim::txn::{FOREIGN_KEYSPACES, Tenant};
 use crate::sim::workload::{Blocked, History, count};
 
 const PAUSE: Duration = Duration::from_millis(300);
@@ -36,12 +33,6 @@ enum Mistake {
     EarlyCommit,
 }
 
-struct Tenant {
-    client: Client,
-    history: Rc<History>,
-    stop: Rc<Cell<bool>>,
-}
-
 pub(super) async fn run(is_careless: bool, mut prng: Prng, history: Rc<History>, stop: Rc<Cell<bool>>) {
     let tenant = Tenant { client: Box::pin(connect(&history)).await, history, stop };
     while !tenant.stop.get() {
@@ -56,17 +47,6 @@ pub(super) async fn run(is_careless: bool, mut prng: Prng, history: Rc<History>,
         executor::sleep(PAUSE).await;
     }
     count(&tenant.history.workers_done);
-}
-
-/// Repeats `step` until the cluster serves it.
-async fn insist<T>(step: impl AsyncFn() -> Result<T, Error>) -> T {
-    loop {
-        match Box::pin(step()).await {
-            Ok(value) => return value,
-            Err(error) => tracing::debug!(%error, "a tenant retries"),
-        }
-        executor::sleep(PAUSE).await;
-    }
 }
 
 impl Tenant {
@@ -128,31 +108,7 @@ impl Tenant {
         self.read(&primary, false).await;
     }
 
-    /// Reads a key, and resolves its lock. With `may_force`, it acts as the administrator who commits a bad lock.
-    async fn read(&self, key: &Bytes, may_force: bool) -> Bytes {
-        let _hold = self.history.gc_holds.hold();
-        loop {
-            let version = self.timestamp().await;
-            let response = self.call(key, kv::GetRequest { key: key.clone(), version, ..Default::default() }).await;
-            let Some(error) = response.error else { return response.value };
-            let resolve = self.client.resolve_locks(error.locked.as_slice(), LockPolicy::Force, Extent::Keys);
-            if let (Err(Error::Refused { .. }), Some(lock), true) = (Box::pin(resolve).await, &error.locked, may_force)
-            {
-                drop(Box::pin(self.client.force_lock(lock, version)).await);
-            }
-            executor::sleep(PAUSE).await;
-        }
-    }
-
     async fn stored(&self, key: &Bytes) -> Option<kv::MvccInfo> {
         self.call(key, kv::MvccGetByKeyRequest { key: key.clone(), context: None }).await.info
-    }
-
-    async fn timestamp(&self) -> u64 {
-        insist(async || self.client.timestamp().await).await
-    }
-
-    async fn call<C: RegionCommand>(&self, key: &[u8], command: C) -> C::Response {
-        insist(async || self.client.call(&memcomparable(key), key, command.clone()).await).await.0
     }
 }

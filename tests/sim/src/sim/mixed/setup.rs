@@ -12,7 +12,7 @@ use crate::sim::backup_client::{StorageFaults, reset_storage};
 use crate::sim::cluster::RECOVERY_LIMIT;
 use crate::sim::hot_keys::{self, ClientMode};
 use crate::sim::pd_group::PD_ENDPOINTS;
-use crate::sim::txn::{TABLES, careless, queue};
+use crate::sim::txn::{TABLES, broken_rules, careless, queue};
 use crate::sim::workload::{History, Worker};
 use crate::sim::{Cluster, Feature, change_feeds, log_backup, operators};
 
@@ -103,6 +103,7 @@ impl Cluster {
         }
         if plan.has(Feature::CarelessClient) {
             tasks.push(careless::run(prng.fork(), history(), stop()).boxed_local());
+            tasks.push(broken_rules::run(self.seed, history(), stop()).boxed_local());
         }
         if plan.has(Feature::Operators) {
             let pause = Duration::from_millis(prng.range(300, 2000));

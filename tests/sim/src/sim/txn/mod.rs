@@ -10,6 +10,7 @@
 //!  bank                                  transfers with receipts, on every cluster of a mirror
 //!  scratch                               imports, flashbacks, restores and range deletes by the bank's clients
 //!  careless                              future timestamps and long split keys
+//!  broken_rules, tenant                  careless requests against a tenant's own commits
 //!  scenarios, max_ts                     scripted scenarios for injected bugs
 //!  history ─▶ checks ─▶ `checkers`       the final verdict
 //! ```
@@ -18,6 +19,7 @@
 //! transaction is resolved at its primary, so each read has exactly one correct result.
 
 mod bank;
+pub(super) mod broken_rules;
 pub(super) mod careless;
 mod checks;
 mod commit;
@@ -34,6 +36,7 @@ mod run;
 mod scenarios;
 mod scratch;
 mod table;
+mod tenant;
 mod workload;
 
 pub(super) use bank::{Bank, Teller};
@@ -41,3 +44,4 @@ pub use force_lock_scenario::{AfterGrant, Granted};
 pub(super) use gc::{GcDriver, gc_life_time};
 pub(super) use run::{CLIENTS, FOREIGN_KEYSPACES, TxnRun, TxnStats};
 pub(super) use table::{TABLES, draw_table_key};
+pub(super) use tenant::Tenant;
