@@ -182,8 +182,7 @@ impl Request {
         let found = self.point_read(&read, 1, |_| 0, move |view| mvcc::raw::get(view, reader, &key)).await?;
         Ok(match found {
             Some(value) => {
-                // TTLs count from the next whole second. 0 means that the value has none.
-                let ttl = if value.expires == 0 { 0 } else { value.expires.saturating_sub(reader.now + 1).max(1) };
+                let ttl = value.expires.saturating_sub(reader.now);
                 kv::RawGetKeyTtlResponse { ttl, ..Default::default() }
             }
             None => kv::RawGetKeyTtlResponse { not_found: true, ..Default::default() },
