@@ -20,6 +20,9 @@ use std::time::Duration;
 /// After this time without a write the journal gets a seal: an empty record that marks earlier ones as acknowledged.
 const SEAL_AFTER: Duration = Duration::from_millis(10);
 
+/// An empty file that exists while the member lacks entries that it had acknowledged.
+const LOSS_FILE: &str = "lost-entries";
+
 /// The journal write in flight.
 struct InFlightWrite {
     done: LocalFuture<Result<(), JournalError>>,
@@ -47,6 +50,7 @@ impl Member {
     }
 
     async fn drive(self: &Rc<Self>) -> Result<(), PdError> {
+        let mut is_loss_recorded = self.resume_loss().await?;
         if self.node.borrow().is_sole_voter() {
             // Campaign first, so that the first image includes the vote.
             self.node.borrow_mut().campaign();
@@ -57,6 +61,10 @@ impl Member {
             self.feed_inputs(&mut timers, writing.is_none());
             let leader = self.node.borrow().leader();
             let outputs = self.node.borrow_mut().poll()?;
+            if is_loss_recorded != self.node.borrow().has_lost_entries() {
+                is_loss_recorded = !is_loss_recorded;
+                Box::pin(self.record_loss(is_loss_recorded)).await?;
+            }
             self.handle_outputs(outputs);
             self.sync_membership();
             self.sync_cluster_id();
@@ -94,6 +102,31 @@ impl Member {
                 }
             }
         }
+    }
+
+    /// Returns whether an earlier process has recorded a loss. A forced group has accepted it.
+    async fn resume_loss(&self) -> Result<bool, PdError> {
+        let path = self.config.data_dir.join(LOSS_FILE);
+        let is_recorded = executor::fs::exists(&path).await.map_err(|source| PdError::DataDir { path, source })?;
+        if is_recorded && self.config.force_new_cluster.is_none() {
+            self.node.borrow_mut().resume_loss();
+        }
+        Ok(is_recorded)
+    }
+
+    async fn record_loss(&self, is_open: bool) -> Result<(), PdError> {
+        let path = self.config.data_dir.join(LOSS_FILE);
+        let recorded = if is_open {
+            base::rare::reached("PD member has lost entries");
+            tracing::error!(
+                "this member has lost entries that it had acknowledged; it does not vote until it has them back"
+            );
+            executor::fs::write_atomic(&path, &[]).await
+        } else {
+            tracing::info!("this member takes part in elections again");
+            executor::fs::remove_file(&path).await
+        };
+        recorded.map_err(|source| PdError::DataDir { path, source })
     }
 
     /// Passes ticks, messages, snapshots and proposals to the node. `is_idle` means that no journal write is in flight;

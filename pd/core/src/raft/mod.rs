@@ -41,6 +41,8 @@ pub struct Faults {
     pub reply_before_commit: bool,
     /// A member votes immediately after a restart, although it may have acknowledged a lease that is still valid.
     pub vote_after_restart: bool,
+    /// A member that has lost acknowledged entries goes on voting.
+    pub votes_after_loss: bool,
     /// A leader whose disk is stalled keeps its leadership.
     pub keeps_leadership_when_stalled: bool,
 }

@@ -8,6 +8,7 @@
 
 mod conf_change;
 mod leadership;
+mod lost_entries;
 mod persist;
 mod priority;
 mod snapshot;
@@ -127,6 +128,10 @@ pub struct Node {
     transfer_deadline: Option<Instant>,
     /// The leader has to step down: `poll` recreates the peer once its pending writes are durable.
     needs_reset: bool,
+    /// This member has lost entries that it had acknowledged, and takes no part in elections.
+    abstains: bool,
+    /// It has them again, but they may not be durable yet.
+    is_regaining: bool,
     /// The number of leader transfers caused by a stalled disk.
     stall_transfers: u64,
     /// The id of the last lease renewal sent.
@@ -174,6 +179,8 @@ impl Node {
             installing: None,
             transfer_deadline: None,
             needs_reset: false,
+            abstains: false,
+            is_regaining: false,
             stall_transfers: 0,
             last_renewal: 0,
             last_contact: BTreeMap::new(),
@@ -245,7 +252,7 @@ impl Node {
                 Some(rejection) => self.outputs.push(Output::Send(rejection)),
                 // With a stalled disk this member could not persist its vote, so it ignores a leader transfer.
                 None if message.msg_type() == MessageType::MsgTimeoutNow && self.is_stalled() => {}
-                None => self.peer.handle(Input::Step(message)),
+                None => self.step_guarded(message),
             }
         }
     }
@@ -284,6 +291,7 @@ impl Node {
         if !self.peer.is_leader() {
             self.lease.expire();
         }
+        self.settle_loss();
         Ok(std::mem::take(&mut self.outputs))
     }
 

@@ -5,6 +5,7 @@ mod clock;
 mod disk;
 mod etcd;
 mod members;
+mod older_copy;
 mod priority;
 mod queries;
 mod stores;

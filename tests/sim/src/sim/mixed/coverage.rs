@@ -10,6 +10,7 @@ use super::{Mix, Switch};
 pub const RARE_STATES: &[&str] = &[
     "GC overtakes a flashback",
     "GC passes an abandoned transaction",
+    "PD member has lost entries",
     "Raft logs moved",
     "SST recompressed",
     "SST rewritten for encryption",

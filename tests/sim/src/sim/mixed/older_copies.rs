@@ -1,4 +1,4 @@
-//! A node returns with older copies of its files, as from a volume snapshot: first an engine, then its whole disk.
+//! A node or a PD member returns with older copies of its files, as from a volume snapshot: first an engine, then its whole disk.
 //!
 //! No start can tell a whole disk that is older. So the other replicas first get all that the node had acknowledged, and
 //! the checks of the run then require that the node gets it back.
@@ -25,6 +25,23 @@ impl Cluster {
             let index = self.draw_node();
             self.return_with_older_disk(index);
         }
+        self.return_pd_member_with_older_disk();
+    }
+
+    /// A group of three can do without one member, so the others have all that it had acknowledged a moment later.
+    fn return_pd_member_with_older_disk(&mut self) {
+        let machines = Vec::from_iter(self.pd_members().into_iter().map(|index| self.pd[index].sim));
+        if machines.len() < 3 || !machines.iter().all(|machine| self.sim.running(*machine)) {
+            return;
+        }
+        let machine = machines[self.prng.below(machines.len() as u64) as usize];
+        let put_back = self.sim.disk(machine).copy();
+        self.wait_ms(200, 5000);
+        self.sim.kill(machine);
+        self.wait_ms(2000, 3000);
+        put_back();
+        self.start_pd();
+        self.wait_ms(3000, 5000);
     }
 
     fn is_fit_for_loss(&self) -> bool {
