@@ -174,7 +174,9 @@ async fn tick(node: Arc<Node>, host: Rc<CoreHost>) {
     const SECOND: Duration = Duration::from_secs(1);
     let mut slow_for = Duration::ZERO;
     loop {
-        node.source.tick(shard::read::cluster_time(&host.node.resources).erasable_until());
+        let trusts_own_clock = node.config.shard.is_injected(shard::InjectedBug::TtlTrustsOwnClock);
+        let erasable_until = shard::read::cluster_time(&host.node.resources).erasable_until();
+        node.source.tick(if trusts_own_clock { executor::unix_time().seconds() } else { erasable_until });
         let shards = host.shards();
         let raft_tick = shards.iter().filter(|shard| shard.needs_ticks()).map(|shard| shard.ctx.config.tick).min();
         let tick = raft_tick.unwrap_or(SECOND);

@@ -84,7 +84,7 @@ impl Lease {
         if ctx.config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
             return now.clocks.monotonic_raw.since(start.clocks.monotonic_raw) < limit;
         }
-        now.within(limit, start)
+        is_within(&ctx.config, now, limit, start)
     }
 
     /// Records a client's read, after which the lease is renewed ahead for a while, unless promises extend it.
@@ -199,6 +199,17 @@ fn lease_time(ctx: &ShardContext) -> LeaseTime {
     ctx.resources.liveness.time.lease_time(executor::clocks())
 }
 
+/// Returns whether a lease that began at `start` and lasts for `limit` is valid at `now`.
+fn is_within(config: &ShardConfig, mut now: LeaseTime, limit: Duration, start: LeaseTime) -> bool {
+    if config.is_injected(InjectedBug::LeaseIgnoresWallClock) {
+        now.clocks.wall.0 = start.clocks.wall.0 + now.clocks.boottime.since(start.clocks.boottime).as_nanos() as u64;
+    }
+    if config.is_injected(InjectedBug::LeaseIgnoresTimestamps) {
+        now.pd_ms = start.pd_ms;
+    }
+    now.within(limit, start)
+}
+
 /// Returns the lease's length: the election timeout less one tick, because a follower's first tick may come
 /// immediately, and less a tenth for clock drift.
 fn lease_duration(config: &ShardConfig) -> Duration {
@@ -230,7 +241,7 @@ impl PeerState {
 
     /// Returns the timestamp from which reads cannot use this leader's lease.
     pub(crate) fn lease_end(&self, ctx: &ShardContext) -> TimeStamp {
-        if self.raft.is_sole_voter() {
+        if self.raft.is_sole_voter() || ctx.config.is_injected(InjectedBug::LeaseIgnoresTimestamps) {
             return TimeStamp::MAX;
         }
         ctx.resources.liveness.time.use_estimate();
@@ -269,7 +280,7 @@ impl PeerState {
         let is_settled = self.is_settled() || ctx.config.is_injected(InjectedBug::PromisesOutliveSplit);
         let may_extend = leads && is_settled && !lease.transfer_started && self.may_promise();
         let start = may_extend.then(|| self.promised_since(ctx)).flatten();
-        let start = start.filter(|start| lease_time(ctx).within(length, *start));
+        let start = start.filter(|start| is_within(&ctx.config, lease_time(ctx), length, *start));
         // A renewal waits up to a tick for the beacon that confirms it, and must last until the next one.
         let round_trip = ctx.links.borrow().quorum_round_trip(&self.meta.region);
         lease.is_promised.set(start.is_some() && round_trip + ctx.config.tick * 9 / 4 < length);

@@ -273,6 +273,14 @@ pub enum InjectedBug {
     RewindKeepsVersions,
     /// The nodes of a mirror's primary record no gaps.
     MirrorOmitsGaps,
+    /// A lease uses only the steady clocks, which stop while the machine is paused.
+    LeaseIgnoresWallClock,
+    /// A lease serves reads whose timestamps are from after its end.
+    LeaseIgnoresTimestamps,
+    /// Compactions erase the values that have expired by the node's own clock.
+    TtlTrustsOwnClock,
+    /// Timestamps follow every step of the PD leader's wall clock.
+    PdTrustsOwnClock,
     /// A client's rollback or resolution of a lock is not compared with the outcome of its transaction.
     OutcomesUnchecked,
     /// A flashback rolls back the locks of committed transactions too.

@@ -488,16 +488,14 @@ impl Cluster {
             self.recover_from_one_node();
         }
         self.nodes.iter().for_each(|node| self.sim.kill(node.sim));
-        if self.plan.has(Feature::Ttl) {
-            self.nodes.iter().for_each(|node| self.sim.step_clock(node.sim, workload::EXPIRY_STEP.as_nanos() as i64));
-            self.pd.iter().for_each(|member| self.sim.step_clock(member.sim, workload::EXPIRY_STEP.as_nanos() as i64));
-        }
+        let expired_at = self.plan.has(Feature::Ttl).then(|| self.pass_short_ttls());
         (0..self.nodes.len()).for_each(|index| self.restart_node(index));
-        if self.plan.has(Feature::Ttl) {
-            // The nodes believe their clocks once PD or the other nodes agree.
-            self.run_until_ok(RECOVERY_LIMIT, |_| Ok(()));
-            self.run_for(Duration::from_secs(5));
-            history.keys.expire();
+        if let Some(millis) = expired_at {
+            self.wait_for_time(millis);
+            // A TTL that began just after a clock went wrong counts from the later time.
+            if !self.plan.has(Feature::WrongClocks) {
+                history.keys.expire();
+            }
         }
         self.check_all(&history, "after one more crash", true);
         let undecided = match history.hot_keys.check() {

@@ -124,6 +124,10 @@ features! {
     OlderCopies 25,
     /// Nodes restart without the keys of the cluster facts, and new nodes contradict the facts.
     DifferingSettings 25,
+    /// The wall clock of a node or of PD's leader is weeks off during other faults.
+    WrongClocks 30,
+    /// The machines of leaders are paused with their steady clocks, or with all clocks if reads ask a quorum.
+    PausedMachines 25,
 }
 
 impl Feature {

@@ -157,6 +157,8 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::ClusterFactsIgnored => &[Raw, Ttl, DifferingSettings],
         InjectedBug::LostEntriesIgnored => &[Raw, OlderCopies],
         InjectedBug::OlderEngineAccepted => &[Raw, Cores, Operators, OlderCopies],
+        InjectedBug::LeaseIgnoresWallClock | InjectedBug::LeaseIgnoresTimestamps => &[Tables, PausedMachines],
+        InjectedBug::TtlTrustsOwnClock | InjectedBug::PdTrustsOwnClock => &[Raw, Ttl, WrongClocks],
         InjectedBug::PreVotesWakeFollowers => &[Raw, Hibernation],
         _ => return None,
     })

@@ -131,6 +131,8 @@ impl Cluster {
             journal: pd::storage::JournalConfig { encryption: self.pd[index].keys.next(), ..Default::default() },
             faults: pd_core::raft::Faults {
                 bound_not_persisted: self.plan.injected_bug == Some(InjectedBug::TsoBoundNotPersisted),
+                trusts_own_clock: self.plan.injected_bug == Some(InjectedBug::PdTrustsOwnClock),
+                votes_after_loss: self.plan.injected_bug == Some(InjectedBug::LostEntriesIgnored),
                 keeps_leadership_when_stalled: self.plan.injected_bug == Some(InjectedBug::PdLeadsWithStalledDisk),
                 ..Default::default()
             },

@@ -32,10 +32,9 @@ const PRIVATE_KEYS: u64 = 60;
 /// Calls that a worker sometimes issues at once, so that they share a message of the batch stream.
 const BATCHED_CALLS: usize = 4;
 
-/// TTLs in seconds, and the step of the nodes' clocks at the end of a run, which only the long TTL outlasts.
+/// TTLs in seconds. Only the long one outlasts the step of the clocks at the end of a run.
 const SHORT_TTL: u64 = 3;
 pub(super) const LONG_TTL: u64 = 1_000_000;
-pub(super) const EXPIRY_STEP: Duration = Duration::from_secs(3600);
 
 /// The client activity that is suspended, so that a multi-step fault finds the cluster in the state that it needs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,6 +8,7 @@
 //! up for that, slices and rate limits are tiny, so that a background task spends most of its time half done.
 
 mod careless_gc;
+mod clocks;
 mod corruption;
 mod coverage;
 mod differing_settings;

@@ -18,11 +18,16 @@ impl Cluster {
             }
         }
         let mut level = self.first_level();
+        let mut clocks = base::Prng::new(base::hash::fold(self.seed, 0xC10C));
         for (round, fault) in rounds.iter().enumerate() {
             self.advance_upgrade(&mut level);
             if self.plan.has(Feature::WideArea) {
                 self.set_wide_area_links();
             }
+            if self.plan.has(Feature::PausedMachines) && clocks.one_in(2) {
+                self.pause_machine(&mut clocks);
+            }
+            let wrong_clock = self.plan.has(Feature::WrongClocks).then(|| self.set_wrong_clock(&mut clocks));
             self.wait_ms(500, 2000);
             mirror.iter_mut().for_each(|mirror| mirror.inject(self));
             let stray = self.start_stray(round);
@@ -31,6 +36,9 @@ impl Cluster {
             if let Some(mirror) = &mut mirror {
                 self.sim.heal_all();
                 mirror.heal(self);
+            }
+            if let Some(wrong_clock) = wrong_clock {
+                self.correct_clock(wrong_clock);
             }
             self.assert_no_false_outage();
         }

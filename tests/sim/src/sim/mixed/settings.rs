@@ -22,7 +22,9 @@ impl Cluster {
             self.replicas = 3;
         }
         let checks_idle_cost = self.checks_idle_cost();
+        let reads_ask_quorum = self.reads_ask_quorum();
         for node in &mut self.nodes {
+            node.config.shard.reads_ask_quorum = reads_ask_quorum;
             let mut prng = self.prng.fork();
             draw_sizes(&mut node.config, &self.plan, &mut prng);
             apply_features(&mut node.config, &self.plan, &mut prng);
