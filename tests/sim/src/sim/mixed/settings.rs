@@ -24,10 +24,10 @@ impl Cluster {
         let checks_idle_cost = self.checks_idle_cost();
         let reads_ask_quorum = self.reads_ask_quorum();
         for node in &mut self.nodes {
-            node.config.shard.reads_ask_quorum = reads_ask_quorum;
             let mut prng = self.prng.fork();
             draw_sizes(&mut node.config, &self.plan, &mut prng);
             apply_features(&mut node.config, &self.plan, &mut prng);
+            node.config.shard.reads_ask_quorum = reads_ask_quorum;
             if self.plan.has(Feature::Throttling) {
                 self.sim.limit_pool(node.sim, pick(&mut prng, [2, 4, 8]));
                 node.config.shard.background_bytes_per_second = pick(&mut prng, [50_000, 200_000]);
