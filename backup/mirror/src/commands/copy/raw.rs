@@ -49,7 +49,9 @@ impl<'a> RawCf<'a> {
 
     async fn scan_region(&self, region: &Region, mut part: KeyRange) -> Attempt<(KeyRange, Vec<KvPair>)> {
         let (start_key, end_key, limit) = (part.start.clone(), part.end.clone(), self.scan_keys.get());
-        let request = kv::RawScanRequest { start_key, end_key, limit, cf: self.cf.into(), ..Default::default() };
+        // The checks must see the records of transactions too.
+        let (context, cf) = (client::direct_context(), self.cf.into());
+        let request = kv::RawScanRequest { context, start_key, end_key, limit, cf, ..Default::default() };
         let pairs = self.side.send(region, &part.start, request).await?.kvs;
         if let Some(error) = pairs.iter().find_map(|pair| pair.error.as_ref()) {
             return Err(Failure::Unknown(client::describe_key_error(error)));
