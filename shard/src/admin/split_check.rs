@@ -195,7 +195,9 @@ fn measure_cf(
             }
             // Round the expiry up by at most an eighth of the remaining TTL, so that the map stays small.
             let step = 1 << (expiry - now).ilog2().saturating_sub(3);
-            *cf_size.expiring.entry(expiry.checked_next_multiple_of(step).unwrap_or(expiry)).or_default() += bytes;
+            // Just after a start the node does not know the time, and scans again once it does.
+            let due = if now == 0 { 1 } else { expiry.checked_next_multiple_of(step).unwrap_or(expiry) };
+            *cf_size.expiring.entry(due).or_default() += bytes;
         }
         let passed = std::iter::from_fn(|| file_ends.next_if(|end| *end < key)).last();
         let bound = match passed.filter(|_| part_bytes >= early_bytes.max(1)) {
