@@ -59,7 +59,7 @@ impl PeerState {
                 ctx.metrics.raft().log_lag.observe(self.raft.last_index().saturating_sub(slowest));
             }
         }
-        if has_period_ended || self.replication.reported_pending > 0 {
+        if has_period_ended || self.role.reported_pending > 0 {
             self.report_if_pending_changed(ctx);
         }
     }
@@ -72,7 +72,7 @@ impl PeerState {
     }
 
     pub(super) fn report_if_pending_changed(&mut self, ctx: &ShardContext) {
-        if self.role.readable && self.pending_peers(ctx).len() != self.replication.reported_pending {
+        if self.role.readable && self.pending_peers(ctx).len() != usize::from(self.role.reported_pending) {
             self.report(ctx);
         }
     }

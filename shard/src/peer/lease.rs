@@ -49,8 +49,9 @@ const REPLICA_READ_TICKS: u8 = 20;
 /// A peer's lease, and the reads that wait for one.
 #[derive(Default)]
 pub(crate) struct Lease {
-    /// When the last confirmed ReadIndex request, or renewal of promises, was sent.
-    start: Cell<Option<LeaseTime>>,
+    /// When the last confirmed ReadIndex request, or renewal of promises, was sent. The default means no lease, and is
+    /// smaller than an `Option`.
+    start: Cell<LeaseTime>,
     /// Promises extend the lease in time, so it need not be renewed ahead.
     is_promised: Cell<bool>,
     /// The term and index of the last proposal that is not a data write.
@@ -76,9 +77,13 @@ struct WaitingReads {
 sparse!(WaitingReads);
 
 impl Lease {
+    fn start(&self) -> Option<LeaseTime> {
+        Some(self.start.get()).filter(|start| start.clocks.wall.0 != 0)
+    }
+
     /// Returns whether the lease is valid now.
     pub(crate) fn is_valid(&self, ctx: &ShardContext) -> bool {
-        let Some(start) = self.start.get() else { return false };
+        let Some(start) = self.start() else { return false };
         assert!(!self.transfer_started, "a leader has no lease after it has started a transfer");
         let (now, limit) = (lease_time(ctx), lease_duration(&ctx.config));
         if ctx.config.is_injected(InjectedBug::LeaseIgnoresSuspend) {
@@ -95,8 +100,8 @@ impl Lease {
     }
 
     fn extend(&self, start: LeaseTime) {
-        if self.start.get().is_none_or(|current| current.clocks.boottime < start.clocks.boottime) {
-            self.start.set(Some(start));
+        if self.start().is_none_or(|current| current.clocks.boottime < start.clocks.boottime) {
+            self.start.set(start);
         }
     }
 
@@ -147,7 +152,7 @@ impl Lease {
 
     /// Ends the lease, for example after a conf change, which may change the quorum.
     pub(crate) fn revoke(&mut self) {
-        self.start.set(None);
+        self.start.take();
         self.is_promised.set(false);
     }
 
@@ -245,7 +250,7 @@ impl PeerState {
             return TimeStamp::MAX;
         }
         ctx.resources.liveness.time.use_estimate();
-        let start = self.lease.start.get().unwrap_or_default();
+        let start = self.lease.start.get();
         TimeStamp::from_millis(start.pd_ms_after(lease_duration(&ctx.config)))
     }
 
@@ -295,7 +300,7 @@ impl PeerState {
             && !self.lease.transfer_started
             && !self.raft.is_sole_voter()
             && !self.lease.is_promised.get()
-            && !self.lease.start.get().is_some_and(is_fresh)
+            && !self.lease.start().is_some_and(is_fresh)
     }
 
     /// Sends one ReadIndex request for all queued reads or to renew the lease, unless an earlier request is pending and
@@ -338,7 +343,7 @@ impl PeerState {
         }
         self.extend_by_promises(ctx);
         if ctx.config.is_injected(InjectedBug::LeaseRenewedWithoutQuorum) && self.is_renewal_due(ctx) {
-            self.lease.start.set(Some(lease_time(ctx)));
+            self.lease.start.set(lease_time(ctx));
         }
         let now = executor::now();
         let interval = (RESEND_TICKS + self.backoff_ticks(ctx)) * ctx.config.tick + 2 * self.replication.round_trip;

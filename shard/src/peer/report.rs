@@ -54,7 +54,7 @@ impl PeerState {
         // First, because it counts the beacons of a sleeping leader's followers.
         let down = self.down_peers(ctx);
         let pending = self.pending_peers(ctx);
-        self.replication.reported_pending = pending.len();
+        self.role.reported_pending = u16::try_from(pending.len()).unwrap_or(u16::MAX);
         let traffic = std::mem::replace(&mut self.activity.traffic, Traffic::start());
         let metrics = ctx.metrics.raft();
         metrics.region_bytes.observe(self.meta.approximate_bytes);

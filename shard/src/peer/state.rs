@@ -90,6 +90,8 @@ pub(crate) struct RoleState {
     pub(super) promise: Option<Box<Promise>>,
     /// Ticks until the peer requests the leadership, as a former leader does after its migration; 0 for never.
     pub(crate) reclaim_ticks: u32,
+    /// The number of pending peers in the last report to PD.
+    pub(crate) reported_pending: u16,
     /// A check after the node's start has found the peer up to date.
     pub(crate) has_caught_up: Cell<bool>,
 }
@@ -133,8 +135,6 @@ pub(crate) struct Replication {
     pub(crate) contacts: Contacts,
     /// For each follower that is sent a snapshot, the earliest time for the next one.
     pub(crate) snapshots: Sparse<BTreeMap<u64, Instant>>,
-    /// The number of pending peers in the last report to PD.
-    pub(crate) reported_pending: usize,
     pub(crate) lag: Sparse<Lag>,
     pub(crate) low_space: Sparse<LowSpace>,
     /// The longest round trip to the other peers' stores, as of the last tick.
