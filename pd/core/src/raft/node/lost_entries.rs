@@ -49,11 +49,11 @@ impl Node {
             _ => {}
         }
         self.peer.handle(Input::Step(message));
-        // An append has the leader's own commit index, which covers all earlier terms once its entry is of this one.
+        // Once the leader's commit index is of its own term, the log up to it has all that this member's
+        // acknowledgements have helped to commit.
         if self.abstains
-            && kind == MsgAppend
+            && matches!(kind, MsgAppend | MsgHeartbeat)
             && is_current
-            && self.peer.committed() >= commit
             && self.peer.match_term(raftstore::LogPosition { index: commit, term })
         {
             (self.abstains, self.is_regaining) = (false, true);
@@ -62,6 +62,6 @@ impl Node {
 
     /// Ends the loss once the entries that have made up for it are durable.
     pub(super) fn settle_loss(&mut self) {
-        self.is_regaining &= !self.pending.is_empty() || self.writing.is_some();
+        self.is_regaining &= self.has_write() || self.writing.is_some();
     }
 }

@@ -2,7 +2,6 @@
 
 use super::{Cluster, secs};
 use pd_core::raft::Faults;
-use std::time::Duration;
 
 impl Cluster {
     fn max_replicas(&self, index: usize) -> Option<u64> {
@@ -44,13 +43,12 @@ fn the_leader_rebuilds_the_member() {
 fn setting_after_early_failover(faults: Faults) -> Option<u64> {
     let cluster = Cluster::with(0, 3, faults);
     let [leader, copied, behind] = roll_back_follower(&cluster);
-    // The request for a snapshot does not get through.
-    cluster.sim.partition_one_way(cluster.machines[copied], cluster.machines[leader]);
-    cluster.sim.run_for(Duration::from_millis(900));
+    let disk = cluster.sim.disk(cluster.machines[copied]);
+    let is_recorded = cluster.sim.run_until(secs(3), || disk.durable_bytes("/pd/lost-entries").is_some());
+    assert_eq!(is_recorded, !faults.votes_after_loss);
     for index in [leader, copied] {
         cluster.sim.kill(cluster.machines[index]);
     }
-    cluster.sim.heal_all();
     [copied, behind].into_iter().for_each(|index| cluster.start(index));
     cluster.sim.run_for(secs(5));
     assert_eq!(cluster.has_leader(behind), faults.votes_after_loss);
