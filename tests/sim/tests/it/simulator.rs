@@ -259,7 +259,8 @@ fn replicas_with_a_corrupt_log_are_replaced() {
 const ATTEMPTS: usize = 24;
 
 /// Random plans need more seeds for these bugs. Scripted tests detect them, in other modules and in the crate `shard`.
-const SCRIPTED_ELSEWHERE: [InjectedBug; 8] = [
+const SCRIPTED_ELSEWHERE: [InjectedBug; 9] = [
+    InjectedBug::NewLeaderReadsBeforeApply,
     InjectedBug::QuorumCheckDropsTransfer,
     InjectedBug::FlushMarksAtEnd,
     InjectedBug::SealNotOvertaken,

@@ -192,6 +192,8 @@ fn the_loser_never_reports_its_first_region() {
 fn a_loser_that_cannot_destroy_its_first_region_exits_instead_of_retrying() {
     let startup = Startup::after_lost_bootstrap();
     Engine::from(startup.engines.first()).flush().expect("flush");
+    // Without the winner's region, PD cannot show that the corrupt log may be given up.
+    startup.fixture.run("dropping the region", http(PD, "DELETE", "/pd/api/v1/admin/cache/region/102", String::new()));
     let (node, sim) = (startup.restart_with_corrupt_log(), &startup.fixture.sim);
     sim.heal_all();
     assert!(sim.run_until(OUTAGE, || !sim.running(startup.fixture.node)), "the node still runs");

@@ -10,6 +10,7 @@
 
 pub(super) mod crash_points;
 mod disk_full;
+mod early_read;
 mod follower;
 mod harness;
 mod late_split;
