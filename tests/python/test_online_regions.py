@@ -122,7 +122,8 @@ def test_expired_values_are_checked_sooner(start):
     config = 'storage = {enable-ttl = true, ttl-check-poll-interval = "1h"}'
     with start("online-ttl", cores=1, config=f'{config}\nraftstore.region-compact-check-interval = "100ms"') as cluster:
         store, client = cluster.stores[0], cluster.client(b"")
-        for interval in "1h", "100ms":
+        # Just after its start, the node may spend a scan on learning the time.
+        for interval in "100ms", "1h", "100ms":
             rows = pairs({b"%04d" % number: os.urandom(100_000) for number in range(70)})
             assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=rows, ttls=[3])))
             ImportStub(store.channel).Compact(sst.CompactRequest(output_level=-1), timeout=CALL_SECONDS)

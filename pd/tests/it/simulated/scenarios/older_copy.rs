@@ -2,6 +2,7 @@
 
 use super::{Cluster, secs};
 use pd_core::raft::Faults;
+use std::time::Duration;
 
 impl Cluster {
     fn max_replicas(&self, index: usize) -> Option<u64> {
@@ -44,7 +45,9 @@ fn setting_after_early_failover(faults: Faults) -> Option<u64> {
     let cluster = Cluster::with(0, 3, faults);
     let [leader, copied, behind] = roll_back_follower(&cluster);
     let disk = cluster.sim.disk(cluster.machines[copied]);
-    let is_recorded = cluster.sim.run_until(secs(3), || disk.durable_bytes("/pd/lost-entries").is_some());
+    // Any longer, and a leader without responses would step down, and repair the member in its next term.
+    let is_recorded =
+        cluster.sim.run_until(Duration::from_millis(300), || disk.durable_bytes("/pd/lost-entries").is_some());
     assert_eq!(is_recorded, !faults.votes_after_loss);
     for index in [leader, copied] {
         cluster.sim.kill(cluster.machines[index]);
