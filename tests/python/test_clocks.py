@@ -83,3 +83,13 @@ def test_a_start_after_a_downtime_catches_up(tmp_path, clocks):
     with running(tmp_path, *clocks.values()) as cluster:
         assert days_ahead(cluster) == 2
         wait_for("the TTL to end", lambda: not has(cluster, b"key"))
+
+
+def test_a_ttl_lasts_at_least_as_long_as_it_says(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()) as cluster:
+        for key in (b"early in a second", b"late in a second"):
+            time.sleep(0.7)
+            sent = time.time()
+            put(cluster, key, 2)
+            wait_for("the TTL to end", lambda key=key: not has(cluster, key))
+            assert time.time() - sent >= 2

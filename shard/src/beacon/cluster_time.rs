@@ -70,9 +70,9 @@ pub struct TimeBounds {
 }
 
 impl TimeBounds {
-    /// Returns the second from which a new TTL counts. It is the current one, as in TiKV.
+    /// Returns the second from which a new TTL counts. It is the next one, so that the TTL does not end early.
     pub fn ttl_start(self) -> u64 {
-        self.latest
+        self.latest + 1
     }
 }
 

@@ -182,7 +182,8 @@ impl Request {
         let found = self.point_read(&read, 1, |_| 0, move |view| mvcc::raw::get(view, reader, &key)).await?;
         Ok(match found {
             Some(value) => {
-                let ttl = value.expires.saturating_sub(reader.now);
+                // TTLs count from the next whole second. 0 means that the value has none.
+                let ttl = if value.expires == 0 { 0 } else { value.expires.saturating_sub(reader.now + 1).max(1) };
                 kv::RawGetKeyTtlResponse { ttl, ..Default::default() }
             }
             None => kv::RawGetKeyTtlResponse { not_found: true, ..Default::default() },

@@ -37,6 +37,8 @@ impl Request {
             _ if !reader.mode.has_ttl() => {
                 Err(CommandError::Request("ttl is not enabled, but get put request with ttl".into()))
             }
+            // TiKV's clients expect this one to be over after 1.1 s, which whole seconds allow only if it may end early.
+            1 => Ok(crate::request::ttl_time(&self.service.host)?.ttl_start()),
             ttl => Ok(crate::request::ttl_time(&self.service.host)?.ttl_start().saturating_add(ttl)),
         }
     }
