@@ -113,9 +113,9 @@ MODULE_ORDER = {
     "pd": "byte_size clock metrics signal slices storage config error health leader grpc console http member server",
     "service": "config shared types state request raw txn split raft deadlock dispatch backup_file backup import cdc "
     "log_backup metering mirror",
-    "server": "config error log_place ident state_file node posted_marks inventory encryption reserve_files log_dir coordinator "
-    "disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey settings status "
-    "control lock_search lock_resolver dispatch shutdown readiness lost_entries startup core_main",
+    "server": "config error log_place ident state_file node posted_marks inventory encryption reserve_files "
+    "log_dir coordinator disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey "
+    "settings status control lock_search lock_resolver dispatch shutdown readiness lost_entries startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
 }

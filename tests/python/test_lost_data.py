@@ -80,7 +80,8 @@ def launch(tmp_path):
 
 
 def problems(cluster):
-    return {found["kind"]: found for found in json.loads(Ctl(cluster.pd_address).run("health", "--json").stdout)["problems"]}
+    report = json.loads(Ctl(cluster.pd_address).run("health", "--json").stdout)
+    return {found["kind"]: found for found in report["problems"]}
 
 
 def wait_until_replica_has(cluster, node, key, value):
@@ -187,7 +188,8 @@ def test_the_corrupt_log_of_a_sole_node_is_kept_and_named(launch):
     node.start()
     wait_for("the findings", lambda: problems(cluster).keys() == {"store-log-corrupt", "regions-unavailable"})
     assert "shard 0" in problems(cluster)["store-log-corrupt"]["message"]
-    assert "corrupt" in cluster.client(b"").ask(kv.RawGetRequest(key=b"key00"), wait_for_ready=True).region_error.message
+    answer = cluster.client(b"").ask(kv.RawGetRequest(key=b"key00"), wait_for_ready=True)
+    assert "corrupt" in answer.region_error.message
 
 
 @pytest.mark.parametrize("has_marks", [True, False])
