@@ -37,9 +37,9 @@ impl Resolver {
         if let Some(client) = self.client.borrow().clone() {
             return Ok(client);
         }
-        let config = &self.node.config;
+        let (config, endpoints) = (&self.node.config, self.node.pd_endpoints.load_full());
         let connect =
-            PdClient::connect_with(&config.pd, config.channel_config(), config.pd_options, Some(self.cluster_id));
+            PdClient::connect_with(&endpoints, config.channel_config(), config.pd_options, Some(self.cluster_id));
         let pd =
             executor::timeout(TIMEOUTS.retry, Box::pin(connect)).await.map_err(|_| "PD did not respond in time")?;
         let api = if config.api == ApiMode::V2 { ApiVersion::V2 } else { ApiVersion::V1 };

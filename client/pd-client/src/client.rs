@@ -113,6 +113,11 @@ impl PdClient {
     pub fn cluster_id(&self) -> u64 {
         self.0.members.cluster_id()
     }
+
+    /// Returns the endpoints that it was given, followed by PD's other current members.
+    pub fn endpoints(&self) -> Vec<String> {
+        self.0.members.addresses()
+    }
 }
 
 impl Inner {

@@ -134,6 +134,8 @@ pub struct Node {
     pub(crate) ident_file: IdentFile,
     /// The node's copy of the cluster facts, once it has reached PD.
     pub(crate) facts: arc_swap::ArcSwapOption<pd_client::FactsRecord>,
+    /// Where PD was at the last store heartbeat. The configured members may all have been replaced since the start.
+    pub(crate) pd_endpoints: ArcSwap<Vec<String>>,
     pub(crate) inheritance: OnceLock<pd_client::Inheritance>,
     /// The log directory, if it is on another device. Set before the shards open.
     pub(crate) log_disk: OnceLock<PathBuf>,
@@ -183,6 +185,7 @@ impl Node {
         Arc::new(Node {
             ident_file: IdentFile::new(config.data_dir.clone()),
             facts: Default::default(),
+            pd_endpoints: ArcSwap::from_pointee(config.pd.clone()),
             inheritance: OnceLock::new(),
             log_disk: OnceLock::new(),
             reminds_of_upgrade: AtomicBool::new(false),

@@ -92,6 +92,7 @@ pub(crate) async fn store_heartbeats(node: Arc<Node>, coordinator: Rc<Coordinato
                 }
             }
         }
+        node.pd_endpoints.store(Arc::new(pd.endpoints()));
         futures_util::select_biased! {
             () = coordinator.wake_store_heartbeat.notified().fuse() => {}
             () = executor::sleep(node.settings().store_heartbeat).fuse() => {}
