@@ -34,6 +34,9 @@ pub(super) enum FlashbackCommand {
     End {
         /// Start timestamp of the flashback.
         start_ts: u64,
+        /// Confirm that transactions may stay torn, if the flashback has restored only some of their keys.
+        #[arg(long, required = true)]
+        accept_partial_restore: bool,
     },
 }
 
@@ -41,9 +44,9 @@ pub(super) enum FlashbackCommand {
 pub(super) struct FinishArgs {
     /// Start timestamp of the flashback.
     start_ts: u64,
-    /// Start key (inclusive) of its range. Under API V2 it includes the keyspace's prefix.
+    /// Start key (inclusive) that its client gave, not a region's bound. Under API V2 it includes the keyspace's prefix.
     start: OsString,
-    /// End key (exclusive). An empty one means no end.
+    /// End key (exclusive). Under API V1, an empty one means no end.
     end: OsString,
     /// The version: the time, like 2030-01-31T09:30:00Z, or the timestamp that it returns to.
     #[arg(long, value_name = "TIME")]
@@ -69,7 +72,7 @@ pub(super) async fn run(command: Option<FlashbackCommand>, cluster: &Cluster, co
             prepare_client(&mut client, cluster).await?;
             Box::pin(finish(&client, &args, console)).await?
         }
-        FlashbackCommand::End { start_ts } => {
+        FlashbackCommand::End { start_ts, .. } => {
             prepare_client(&mut client, cluster).await?;
             Box::pin(end(&client, start_ts)).await?
         }
@@ -90,17 +93,17 @@ async fn show(client: &Client, console: &Console) -> Result<()> {
     }
     let (mut list, mut rows) = (Vec::new(), Vec::new());
     for (start_ts, regions) in flashbacks {
-        let (start, end) = (console.key(&regions[0].start_key), console.key(&regions[regions.len() - 1].end_key));
+        // The regions' bounds would be taken for the flashback's range, which is usually narrower.
         let ids: Vec<u64> = regions.iter().map(|region| region.id).collect();
         // Many JSON parsers would round a timestamp that is a number.
-        list.push(json!({ "start_ts": start_ts.to_string(), "regions": ids, "start_key": start, "end_key": end }));
-        rows.push(vec![start_ts.to_string(), ids.len().to_string(), start, end]);
+        list.push(json!({ "start_ts": start_ts.to_string(), "regions": ids }));
+        rows.push(vec![start_ts.to_string(), ids.len().to_string(), ids[0].to_string()]);
     }
     let text = match rows.is_empty() {
         true => "no region is in a flashback\n".into(),
         false => {
-            table(&["start_ts", "regions", "start", "end"], rows.into_iter())
-                + "if its client has ended, run `basalt ctl flashback finish` or `basalt ctl flashback end`\n"
+            table(&["start_ts", "regions", "first region"], rows.into_iter())
+                + "if its client has ended, run `basalt ctl flashback finish` with the range and the version that it had\n"
         }
     };
     console.result(&list.into(), &text)

@@ -86,7 +86,7 @@ def test_a_transactional_range_delete_refuses_raw_keys(client, key, cf):
     committed(client, 10, 11, {key + b"b": LONG})
     assert is_empty(client.ask(kv.RawPutRequest(key=key + b"c", value=b"raw", cf=cf)))
     bounds = {"start_key": key + b"a", "end_key": key + b"z"}
-    assert "also has raw keys" in client.ask(kv.DeleteRangeRequest(**bounds)).error
+    assert "raw keys, such as" in client.ask(kv.DeleteRangeRequest(**bounds)).error
     assert client.ask(kv.RawGetRequest(key=key + b"c", cf=cf)).value == b"raw"
     assert is_empty(client.ask(kv.RawDeleteRangeRequest(cf=cf, **bounds)))
     assert is_empty(client.ask(kv.DeleteRangeRequest(**bounds)))

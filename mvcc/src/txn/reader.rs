@@ -181,7 +181,8 @@ impl<'v, V: ReadView> Reader<'v, V> {
         Stats { seeks: self.seeks.get(), entries_visited: self.entries_visited.get(), bytes: 0 }
     }
 
-    pub(super) fn view(&self) -> &'v V {
+    /// Returns the view that it reads.
+    pub fn view(&self) -> &'v V {
         self.view
     }
 

@@ -42,6 +42,11 @@ impl RegionView {
         RegionView { snapshot, tier, start, end, fill_cache: true, runs: None, raw_ts: None, skips_raw_keys: false }
     }
 
+    /// Returns whether a stored key is in the region.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        base::keys::contains(&self.start, &self.end, key)
+    }
+
     /// Changes the read tier.
     pub fn with_tier(self, tier: Tier) -> RegionView {
         RegionView { tier, ..self }

@@ -19,7 +19,7 @@ mod rollback;
 
 pub use check_secondary_locks::check_secondary_locks;
 pub use check_txn_status::{check_txn_status, check_txn_status_read_ts};
-pub use commit::commit;
+pub use commit::{commit, commit_checked};
 pub use delete_range::delete_range;
 pub use flashback::Flashback;
 pub use flush::{buffer_get, flush, flush_read_ts};

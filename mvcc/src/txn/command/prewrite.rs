@@ -310,13 +310,14 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
             (kv::Op::Del, Some((WriteKind::Delete, _))) => true,
             (op, _) => !matches!(op, kv::Op::Put | kv::Op::Insert | kv::Op::Del),
         };
-        if is_same {
-            return Ok(());
-        }
-        Err(TxnError::Invalid(format!(
+        if is_same { Ok(()) } else { Err(self.shared_start_ts()) }
+    }
+
+    fn shared_start_ts(&self) -> TxnError {
+        TxnError::Invalid(format!(
             "start_version {} belongs to a transaction with other writes; take a new timestamp from PD for each one",
             self.start_ts
-        )))
+        ))
     }
 
     /// Checks one key. A failed assertion goes to `assertion` if it is the first, and is reported only if no key has
@@ -366,11 +367,17 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 });
             }
             Some(KeyLocks::Exclusive(lock)) => match self.check_lock(index, user_key, lock, must_lock)? {
+                // A transaction has one primary, and either flushes or prewrites.
+                OwnLock::Prewritten(lock)
+                    if lock.primary != self.request.primary_lock || (lock.generation == 0 && self.generation > 0) =>
+                {
+                    return Err(self.shared_start_ts());
+                }
                 OwnLock::Prewritten(lock) if lock.generation < self.generation => {
                     return self.replace(mutation, encoded, kind, lock);
                 }
                 OwnLock::Prewritten(lock) => {
-                    if lock.generation == 0 {
+                    if self.generation == 0 || self.generation == lock.generation {
                         self.check_repeats(mutation, &encoded, written_by(lock.clone()))?;
                     }
                     return Ok(MutationResult::Duplicate(lock));
@@ -378,6 +385,9 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                 OwnLock::Pessimistic(lock) => Some(lock),
             },
         };
+        // Only an explicit action vouches that the transaction's other locks exclude all writers of this key.
+        let is_unvouched = own_lock.is_none() && self.is_pessimistic() && self.request.pessimistic_actions.is_empty();
+        let action = if is_unvouched { PessimisticAction::DoConstraintCheck } else { action };
         let is_unlocked =
             own_lock.is_none() && self.is_pessimistic() && action == PessimisticAction::SkipPessimisticCheck;
         let floor_ts = if is_unlocked { self.check_unlocked(mutation, &encoded)? } else { TimeStamp::ZERO };

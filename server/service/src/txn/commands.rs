@@ -24,6 +24,9 @@ impl Request {
     pub(crate) async fn kv_prewrite(&mut self, mut message: kv::PrewriteRequest) -> Outcome<kv::PrewriteResponse> {
         super::check_is_set("start_version", message.start_version)?;
         super::check_primary(&message.primary_lock)?;
+        if message.primary_lock.is_empty() && !message.mutations.iter().any(|mutation| mutation.key.is_empty()) {
+            return Err(CommandError::Request("primary_lock is empty; set it to one key of the transaction".into()));
+        }
         // Without the check, a write could land below another commit, or replace it.
         message.skip_constraint_check = false;
         self.inject_into_prewrite(&mut message);
@@ -38,6 +41,7 @@ impl Request {
             raises_max_ts_to: command::prewrite_read_ts(&message),
             stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
             calculates_commit_ts,
+            cannot_fall_back: message.use_async_commit && message.max_commit_ts == 0,
             may_commit_txn: calculates_commit_ts,
             blind_writes: command::blind_writes(&message),
             ignores_max_ts,
@@ -64,13 +68,20 @@ impl Request {
     }
 
     pub(crate) async fn kv_commit(&mut self, message: kv::CommitRequest) -> Outcome<kv::CommitResponse> {
+        if message.keys.is_empty() {
+            return Err(CommandError::Request("keys is empty; name the keys to commit".into()));
+        }
         let job = Job {
             may_commit_txn: true,
             stored_ts: TimeStamp(message.commit_version),
             ..Job::allowed_on_full_disk(message.context.clone(), message.keys.clone())
         };
         let changes_ts = self.has_bug(&job.context, InjectedBug::CommitTsSilentlyRaised);
+        let is_trusted = changes_ts || self.is_trusted(&job.context);
         self.command(job, move |reader| {
+            if !is_trusted {
+                return command::commit_checked(reader, &message, |key| reader.view().contains(key));
+            }
             let outcome = command::commit(reader, &message);
             match fault::expired_min_commit_ts(&outcome).filter(|_| changes_ts) {
                 Some(commit_version) => {
@@ -132,7 +143,12 @@ impl Request {
             ..Job::allowed_on_full_disk(message.context.clone(), vec![message.primary_key.clone()])
         }
         .for_resolver();
-        let needs_primary = !message.verify_is_primary && !self.is_trusted(&job.context);
+        let is_trusted = self.is_trusted(&job.context);
+        let needs_primary = !message.verify_is_primary && !is_trusted;
+        if message.force_sync_commit && !is_trusted {
+            // The caller may be wrong, and a push would then put the primary above an acknowledged async commit.
+            message.caller_start_ts = 0;
+        }
         self.finishing_command(job, move |reader| {
             if needs_primary {
                 command::check_is_primary(reader, &message)?;

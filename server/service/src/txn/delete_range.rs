@@ -62,7 +62,7 @@ impl Request {
         };
         if let Some(key) = searched.as_ref().and_then(|searched| searched.found.as_ref()) {
             return Err(CommandError::Request(format!(
-                "the range also has raw keys, such as {}; delete those first, or delete its transactional keys in transactions",
+                "raw keys, such as {}, are stored among the keys of this range; delete its keys in transactions instead",
                 shard::hex(key)
             )));
         }

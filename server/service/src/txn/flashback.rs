@@ -73,6 +73,7 @@ impl Request {
     ) -> Outcome<kv::PrepareFlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
+        super::check_is_set("version", message.version)?;
         let _permit = self.admit_write(WriteIntent::New)?;
         message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::prepare(&message)?;
@@ -102,6 +103,7 @@ impl Request {
     ) -> Outcome<kv::FlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
+        super::check_is_set("version", message.version)?;
         let _permit = self.admit_write(WriteIntent::New)?;
         message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::to_version(&message)?;

@@ -122,7 +122,8 @@ impl TxnGetGroup {
 
     /// Checks a get against its region and the memory locks, and sets `encoded` and the timestamp. Returns its key.
     fn check(&mut self, body: &Bytes) -> Option<Bytes> {
-        let (key, ts) = parse(body).filter(|(_, ts)| !ts.is_zero() && (*ts < self.lease_end || ts.is_max()))?;
+        let (key, ts) =
+            parse(body).filter(|(_, ts)| !super::is_no_timestamp(ts.0) && (*ts < self.lease_end || ts.is_max()))?;
         let (concurrency, config) = (&self.request.service.concurrency, &self.shard.ctx.config);
         self.request.check_txn(&self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
         self.request.check_readable(&self.context, ts).ok()?;

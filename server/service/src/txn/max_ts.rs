@@ -1,8 +1,8 @@
 //! Keeps the commit timestamps of async commit and 1PC within PD's time.
 //!
 //! They are above `max_ts`, which any read may raise ahead of PD. A commit up there would be acknowledged, and then missed by
-//! the next transactions. If `max_ts` is clearly ahead, the prewrite therefore falls back to 2PC. Otherwise PD confirms it
-//! during the write, and the response waits for both.
+//! the next transactions. If `max_ts` is clearly ahead, the prewrite therefore falls back to 2PC, or is refused if its client
+//! does not expect that. Otherwise PD confirms it during the write, and the response waits for both.
 
 use std::rc::Rc;
 

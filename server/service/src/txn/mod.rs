@@ -214,11 +214,17 @@ fn check_isolation(context: &Context) -> Outcome<()> {
     }
 }
 
-/// Refuses a timestamp that the client has left out. All such transactions would count as one, and see no data.
+/// Returns whether a client has left a timestamp out, or has given a Unix time in seconds, milliseconds or microseconds.
+/// As timestamps, those lie before 1972.
+fn is_no_timestamp(ts: u64) -> bool {
+    matches!(ts, 0 | 1_000_000_000..10_000_000_000_000_000)
+}
+
+/// Refuses what [is no timestamp](is_no_timestamp). Such a transaction would see no data, and could count as another.
 fn check_is_set(field: &str, ts: u64) -> Outcome<()> {
-    match ts {
-        0 => Err(CommandError::Request(format!("{field} is 0; set it to a timestamp from PD"))),
-        _ => Ok(()),
+    match is_no_timestamp(ts) {
+        true => Err(CommandError::Request(format!("{field} is {ts}; set it to a timestamp from PD"))),
+        false => Ok(()),
     }
 }
 

@@ -44,6 +44,8 @@ pub(super) struct Job {
     pub(super) blind_writes: usize,
     /// Whether the store calculates the commit timestamp (async commit or 1PC).
     pub(super) calculates_commit_ts: bool,
+    /// Whether the client may take any successful response for a commit. Only those that limit its timestamp look closer.
+    pub(super) cannot_fall_back: bool,
     /// Whether the command's entry may commit the transaction.
     pub(super) may_commit_txn: bool,
     /// How to wait if another transaction has locked a key. `None` fails at once.
@@ -184,6 +186,7 @@ impl Request {
             locking_txn,
             blind_writes,
             calculates_commit_ts,
+            cannot_fall_back,
             may_commit_txn,
             wait,
             is_pipelined,
@@ -275,6 +278,10 @@ impl Request {
         host.write_permits.record_ts(max_ts);
         let lead = if follows_pd { Lead::of(&service, stored_ts) } else { Lead::Harmless };
         if lead == Lead::Ahead {
+            if cannot_fall_back {
+                let reason = "a read has gone ahead of PD; retry, or set max_commit_ts to allow two phases".into();
+                return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 }.into());
+            }
             output.fall_back();
         }
         // Readers see the memory locks from the moment at which `max_ts` was read until the write completes, so none
