@@ -155,6 +155,40 @@ def test_an_older_copy_votes_for_the_only_other_voter(launch):
     wait_until_replica_has(cluster, damaged, b"key", b"acknowledged")
 
 
+def test_an_older_copy_of_a_former_sole_voter_does_not_elect_itself(launch):
+    cluster, (first,) = launch(1)
+    put(cluster, {b"key": b"old"})
+    before, put_back = cluster.client(b"key"), first.copy()
+    others = [Node(first.stack, first.data.with_name(name), cluster.pd_address, 1) for name in ("second", "third")]
+    about = {"pd": cluster.pd_address, "pd_pid": cluster.pd_pid, "nodes": [node.about for node in (first, *others)]}
+    with closing(Cluster(about)) as grown:
+        settle(grown)
+        put(grown, {b"key": b"new"})
+        first.stop()
+        put_back()
+        first.start()
+        assert before.ask(kv.RawGetRequest(key=b"key"), wait_for_ready=True).HasField("region_error")
+        wait_until_settled(grown, first)
+        wait_until_replica_has(grown, first, b"key", b"new")
+
+
+def test_an_older_copy_of_the_only_replica_waits_for_an_administrator(launch):
+    cluster, (node,) = launch(1)
+    client, put_back = cluster.client(b"key"), node.copy()
+    put(cluster, {b"key": b"acknowledged"})
+    node.stop()
+    put_back()
+    node.start()
+    assert client.ask(kv.RawGetRequest(key=b"key"), wait_for_ready=True).region_error.HasField("not_leader")
+    wait_for("the findings", lambda: problems(cluster).keys() >= {"store-lost-data", "regions-unavailable"})
+    node.stop()
+    ident = node.ident()
+    assert ident.pop("lost_entries")
+    (node.data / "node.json").write_text(json.dumps(ident))
+    node.start()
+    wait_for("a read", lambda: client.ask(kv.RawGetRequest(key=b"key"), wait_for_ready=True).not_found)
+
+
 def fill_and_corrupt(cluster, node):
     """Kills `node`, and corrupts a block of its log that later ones follow. Returns the data."""
     model = {b"key%02d" % number: os.urandom(100) for number in range(20)}
@@ -201,6 +235,7 @@ def test_an_engine_from_before_a_migration_is_refused(launch, has_marks):
     wait_for("a region on each core", lambda: cluster.stores[0].metric("basalt_region_moves_total") == 1)
     node.stop()
     shutil.copytree(node.data / "shard-001/engine", node.data.with_suffix(".current"))
+    current = node.ident()
     put_back()
     if not has_marks:
         # As after a crash that came before the marks were saved.
@@ -208,6 +243,7 @@ def test_an_engine_from_before_a_migration_is_refused(launch, has_marks):
     with pytest.raises(Refused, match="engine is an older copy" + (", from" if has_marks else ": it lacks the data")):
         node.start()
     replace(node.data / "shard-001/engine", node.data.with_suffix(".current"))
+    (node.data / "node.json").write_text(json.dumps(current))
     node.start()
     for key in (b"a", b"z"):
         wait_until_replica_has(cluster, node, key, b"kept")

@@ -87,8 +87,8 @@ impl StoreFacts {
             self.problem("store-log-corrupt", &text)
         } else if *lost_entries {
             let cause = "its files were an older copy, or corrupt";
-            let text =
-                format!("has lost acknowledged data ({cause}), and gets it back from other replicas; it has {closed}");
+            let remedy = "regions with a leader repair themselves, and for others see docs/lost-files.md#lost-entries";
+            let text = format!("has lost acknowledged data ({cause}), and has {closed}; {remedy}");
             self.problem("store-lost-data", &text)
         } else if *closed_replicas > 0 {
             let causes = "a corrupt Raft log or differing data; see the node's log";

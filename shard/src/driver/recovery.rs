@@ -85,6 +85,10 @@ impl Opened {
                 retry_on_no_space(move || engine.flush()).await.map_err(engine_failed)?;
             }
             let regions: Vec<RegionId> = shard.region_ids();
+            if shard.ctx.resources.log_loss.is_open() {
+                let mut peers = shard.peers.borrow_mut();
+                peers.values_mut().for_each(|peer| peer.role.was_alone_at_loss = peer.raft.is_sole_voter());
+            }
             if log.encryption().is_enabled() {
                 executor::spawn_local(executor::Class::Background, encrypt_plain_ssts(shard.clone()));
             }

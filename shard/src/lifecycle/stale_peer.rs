@@ -22,8 +22,9 @@ pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
     let now = executor::now();
     let may_be_destroyed = peer.phase == Phase::Serving || peer.is_broken();
     // A broken or paused peer may have missed the entries that added other voters, or that merged its region away.
-    let is_current =
-        (peer.is_leader() || peer.raft.is_sole_voter()) && !peer.is_broken() && peer.merging.parked.is_empty();
+    let is_current = (peer.is_leader() || peer.raft.is_sole_voter())
+        && !peer.may_have_lost_changes()
+        && peer.merging.parked.is_empty();
     if is_current || !may_be_destroyed {
         peer.role.leader_seen_at = now;
     }

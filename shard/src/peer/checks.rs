@@ -67,7 +67,7 @@ impl PeerState {
             Phase::Stopped => return Err(RegionError::StaleCommand),
             Phase::Serving | Phase::Frozen => {}
         }
-        if self.raft.is_sole_voter() && !(self.is_leader() && self.role.readable) {
+        if self.raft.is_sole_voter() && !(self.is_leader() && self.role.readable) && !self.is_doubtful_sole_voter() {
             // A sole voter that was just created or migrated is about to become the leader.
             return Err(RegionError::NeedsReroute(region));
         }

@@ -56,6 +56,17 @@ impl PeerState {
         ctx.resources.log_loss.is_open() && !self.role.has_caught_up.get()
     }
 
+    /// Returns whether this peer is the sole voter only by files that have lost entries. It must not elect itself, because
+    /// the region may have gained voters. Otherwise writes are gone, which only an administrator may accept.
+    pub(crate) fn is_doubtful_sole_voter(&self) -> bool {
+        self.role.was_alone_at_loss && !self.role.has_caught_up.get() && self.raft.is_sole_voter()
+    }
+
+    /// Returns whether the region may have changed without this peer, even if it seems to be the sole voter.
+    pub(crate) fn may_have_lost_changes(&self) -> bool {
+        self.is_broken() || self.is_doubtful_sole_voter()
+    }
+
     /// Returns the `extra_ctx` of this peer's votes and requests for them.
     pub(super) fn vote_context(&self, ctx: &ShardContext) -> Bytes {
         let is_needed = !is_quorum(&self.meta.region, |id| id != self.meta.peer.id);

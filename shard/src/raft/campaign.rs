@@ -33,7 +33,7 @@ pub(crate) fn activate_peer(shard: &Shard, region: RegionId, force: bool, ready:
         if peer.meta.merge.is_some() {
             shard.inbox.push(MergeInput::Check(region));
         }
-        if force || peer.raft.is_sole_voter() {
+        if (force || peer.raft.is_sole_voter()) && !peer.is_doubtful_sole_voter() {
             peer.raft.handle(RaftInput::Campaign);
         }
         ready.mark_dirty(region);

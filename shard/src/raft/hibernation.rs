@@ -125,7 +125,7 @@ pub(crate) fn step_wake(shard: &Shard, region: RegionId, ready: &mut ReadyBatch)
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&region) else { return };
     peer.hibernation.is_wake_requested.set(false);
-    if wake(shard, peer) && peer.phase == Phase::Serving && !peer.must_not_lead() {
+    if wake(shard, peer) && peer.phase == Phase::Serving && !peer.must_not_lead() && !peer.is_doubtful_sole_voter() {
         peer.raft.handle(RaftInput::Campaign);
         ready.mark_dirty(region);
     }

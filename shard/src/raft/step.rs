@@ -81,7 +81,7 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
         * u32::from((peer.is_under_repair() || peer.must_not_lead()) && !peer.is_leader());
     let extra_ticks = slow_leader_ticks + repair_ticks + peer.backoff_ticks(ctx);
     peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + extra_ticks);
-    if !peer.delays_heartbeat(ctx) {
+    if !peer.delays_heartbeat(ctx) && !peer.is_doubtful_sole_voter() {
         peer.raft.handle(RaftInput::Tick);
     }
     peer.review_promise(ctx);
@@ -115,21 +115,23 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if let Some(target) = &envelope.merge_target {
         // A leader would have prepared the merge, so this is one that unsafe recovery has undone. A rebuilt peer is the
         // sole voter before it leads.
-        let is_unmerged =
-            peer.meta.merge.is_none() && !peer.is_broken() && (peer.is_leader() || peer.raft.is_sole_voter());
+        let is_unmerged = peer.meta.merge.is_none()
+            && !peer.may_have_lost_changes()
+            && (peer.is_leader() || peer.raft.is_sole_voter());
         if to.id == own.id && !is_unmerged {
             shard.ctx.emit(ShardEvent::MergedRemotely { region, peer: PeerId(own.id), target: target.clone() });
         }
         return;
     }
     // The message shows that this store has a newer peer of the region, or that this peer was removed. Both need a conf
-    // change, which a sole voter would have committed itself. A sole voter therefore ignores the message, unless it is
-    // broken (see `PeerState::is_broken`) and may have lost that conf change.
+    // change, which a sole voter would have committed itself. A sole voter therefore ignores the message, unless it may
+    // have lost that conf change.
     let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
     if is_superseded && shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
         return;
     }
-    if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.is_broken() || !peer.raft.is_sole_voter()) {
+    if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.may_have_lost_changes() || !peer.raft.is_sole_voter())
+    {
         tracing::info!(%region, peer = own.id, "peer was removed from its region, destroying it");
         shard.inbox.push(LifecycleInput::remove_peer(region, PeerId(own.id)));
         return;
@@ -162,7 +164,8 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     }
     // A frozen peer's log is migrating, and a stopped peer has none. A region's only peer ignores all messages: it
     // gets no ticks, so it would never campaign again after a stray message with a higher term.
-    if peer.phase != Phase::Serving || message.from != from.id || peer.meta.region.peers.len() == 1 {
+    let is_alone = peer.meta.region.peers.len() == 1 && !peer.is_doubtful_sole_voter();
+    if peer.phase != Phase::Serving || message.from != from.id || is_alone {
         return;
     }
     if message.msg_type() == MessageType::MsgRequestPreVote && peer.sleeps_through(&shard.ctx, from.id, message.term) {

@@ -82,7 +82,7 @@ fn progress_of(shard: &Shard, region: RegionId) -> Progress {
 fn known_progress(peer: &PeerState) -> Progress {
     let has_leader = peer.role.leader.is_some() && executor::now().since(peer.role.leader_seen_at) < LEADER_SILENCE;
     match peer.hibernation.state {
-        _ if peer.is_broken() => Progress::Blocked,
+        _ if peer.may_have_lost_changes() => Progress::Blocked,
         _ if peer.role.has_caught_up.get() || peer.can_serve() || peer.removal.pending_remove => Progress::Done,
         // A follower hibernates only after it has applied its leader's whole log.
         Wakefulness::Hibernating => Progress::Done,
