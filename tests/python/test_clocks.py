@@ -1,13 +1,14 @@
 """A node and a PD, of which one has a wrong wall clock."""
 
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
+import grpc
 import pytest
 from client.clock import Clock
 from client.cluster import Cluster
 from client.patience import wait_for
-from client.protos import kv
+from client.protos import kv, pdpb
 from client.servers import Server
 
 DAY = 86_400
@@ -83,6 +84,26 @@ def test_a_start_after_a_downtime_catches_up(tmp_path, clocks):
     with running(tmp_path, *clocks.values()) as cluster:
         assert days_ahead(cluster) == 2
         wait_for("the TTL to end", lambda: not has(cluster, b"key"))
+
+
+def test_pd_alone_after_a_downtime_issues_no_timestamp_and_shortens_no_safe_point(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()) as cluster:
+        start = cluster.timestamps(1)
+    for clock in clocks.values():
+        clock.set(2 * DAY)
+    with ExitStack() as stack:
+        flags = ["--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'pd'}"]
+        pd = Server(stack, tmp_path / "pd.log", "pd", *flags, program=clocks["pd"].program).ready()
+        alone = stack.enter_context(closing(Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": []})))
+        with pytest.raises(grpc.RpcError, match="until a node reports"):
+            alone.timestamps(1)
+        fields = {"service_id": b"report", "TTL": 3600, "safe_point": start}
+        alone.pd.UpdateServiceGCSafePoint(pdpb.UpdateServiceGCSafePointRequest(header=alone.header, **fields), 60)
+    with running(tmp_path, *clocks.values()) as cluster:
+        assert days_ahead(cluster) == 2
+        points = cluster.http("gc/safepoint")["service_gc_safe_points"]
+        [report] = (point for point in points if point["service_id"] == "report")
+        assert report["expired_at"] > (cluster.timestamps(1) >> 18) // 1000
 
 
 def test_a_ttl_lasts_at_least_as_long_as_it_says(tmp_path, clocks):

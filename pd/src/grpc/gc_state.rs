@@ -71,10 +71,10 @@ pub(super) async fn set_gc_barrier(
     leader_state: &LeaderState,
     request: SetGcBarrierRequest,
 ) -> Result<SetGcBarrierResponse, Status> {
-    let now = leader_state.clock.now();
+    let (now, ttl) = (leader_state.clock.now(), leader_state.clock.lasting(request.ttl_seconds));
     let command = |state: &mut State| {
         let scope = scope_of(state, request.keyspace_scope)?;
-        state.set_gc_barrier(scope, &request.barrier_id, request.barrier_ts, request.ttl_seconds, now).map(Some)
+        state.set_gc_barrier(scope, &request.barrier_id, request.barrier_ts, ttl, now).map(Some)
     };
     let (header, barrier) = split(leader_state, leader_state.write(command).await?);
     Ok(SetGcBarrierResponse { header, new_barrier_info: barrier.map(|barrier| info(&barrier, now)) })
@@ -95,10 +95,9 @@ pub(super) async fn set_global_gc_barrier(
     leader_state: &LeaderState,
     request: SetGlobalGcBarrierRequest,
 ) -> Result<SetGlobalGcBarrierResponse, Status> {
-    let now = leader_state.clock.now();
-    let command = |state: &mut State| {
-        state.set_global_gc_barrier(&request.barrier_id, request.barrier_ts, request.ttl_seconds, now).map(Some)
-    };
+    let (now, ttl) = (leader_state.clock.now(), leader_state.clock.lasting(request.ttl_seconds));
+    let command =
+        |state: &mut State| state.set_global_gc_barrier(&request.barrier_id, request.barrier_ts, ttl, now).map(Some);
     let (header, barrier) = split(leader_state, leader_state.write(command).await?);
     Ok(SetGlobalGcBarrierResponse { header, new_barrier_info: barrier.map(|barrier| global_info(&barrier, now)) })
 }

@@ -24,7 +24,7 @@ impl PdHandler {
     fn record_clock(&self, store: Option<u64>, cx: &CallContext) {
         let store = store.and_then(|id| self.0.peek().store(id));
         if let Some(store) = store.filter(|store| store.state() != StoreState::Tombstone) {
-            self.0.clock.record_store(store.id, cx);
+            self.0.clock.record_store(&self.0.peek(), store.id, cx);
         }
     }
 }

@@ -93,7 +93,7 @@ async fn update_service_safe_point(
     if service == GC_WORKER.as_bytes() {
         check_reached(leader_state, safe_point).await?.map_err(|error| Status::unknown(error.to_string()))?;
     }
-    let now = leader_state.clock.now();
+    let (now, ttl) = (leader_state.clock.now(), leader_state.clock.lasting(ttl));
     let service = String::from_utf8_lossy(service);
     let command = |state: &mut State| {
         let scope = state.gc_scope(keyspace)?;

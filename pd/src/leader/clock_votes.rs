@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// How far the leader's clock may be from the confirmed time, and still be followed.
 const TOLERANCE: i64 = 60_000_000_000;
-/// A store that is silent for this long has no vote, so that lost stores do not prevent a majority.
+/// A store that is silent for this long agrees with nobody. It still counts, or else the leader and the store on its
+/// machine would be a majority while others are down.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// The clocks of the stores, and the time that they have confirmed.
@@ -61,12 +62,24 @@ impl ClockVotes {
         self.is_unconfirmed(own) && self.votes.values().any(|(_, offset)| offset.is_none())
     }
 
+    /// Returns whether `own` is too far ahead to be followed, but may be right, because no majority is behind it.
+    pub(super) fn is_undecided(&self, own: i64) -> bool {
+        let is_behind = |offset: &i64| *offset < own.saturating_sub(TOLERANCE);
+        let behind = self.votes.values().filter_map(|(_, offset)| *offset).filter(is_behind).count();
+        self.is_unconfirmed(own) && 2 * behind <= self.votes.len() + 1
+    }
+
+    /// Stops counting the silent stores that `is_gone` names, so that they do not prevent a majority.
+    pub(super) fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {
+        self.votes.retain(|store, (_, offset)| offset.is_some() || !is_gone(*store));
+    }
+
     fn is_unconfirmed(&self, own: i64) -> bool {
         own > self.confirmed.saturating_add(TOLERANCE)
     }
 
     fn count(&mut self, own: i64, now: Instant) {
-        self.votes.retain(|_, (heard, _)| now.since(*heard) < SILENCE_MAX);
+        self.votes.values_mut().filter(|(heard, _)| now.since(*heard) >= SILENCE_MAX).for_each(|vote| vote.1 = None);
         let mut offsets: Vec<i64> = self.votes.values().filter_map(|(_, offset)| *offset).chain([own]).collect();
         offsets.sort_unstable();
         let voters = self.votes.len() + 1;
@@ -113,10 +126,13 @@ mod tests {
     }
 
     #[test]
-    fn lost_stores_only_delay_the_majority() {
+    fn silent_stores_count_until_they_are_removed() {
         let mut votes = ClockVotes::new(0, 0..3, Instant(0));
         votes.record(0, DAY, DAY, Instant(1));
         assert!(votes.awaits_stores(DAY));
+        assert_eq!(votes.reference(DAY, Instant(0) + SILENCE_MAX), 0);
+        assert!(votes.is_undecided(DAY));
+        votes.forget(|_| true);
         assert_eq!(votes.reference(DAY, Instant(0) + SILENCE_MAX), DAY);
     }
 }

@@ -9,7 +9,7 @@ use base::{Instant, UnixTime};
 use pd_core::state::State;
 use proto::Watermarks;
 use proto::metapb::StoreState;
-use proto::rpc::CallContext;
+use proto::rpc::{CallContext, Status};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -27,6 +27,8 @@ pub(crate) struct ClusterClock {
     started: Instant,
     /// Whether the start of the term is over.
     is_settled: Cell<bool>,
+    /// Whether a store will report before it needs a timestamp, but none has yet. TiKV asks for one first.
+    expects_report: Cell<bool>,
     /// An injected bug.
     trusts_own_clock: bool,
     metrics: Rc<PdMetrics>,
@@ -49,11 +51,22 @@ impl ClusterClock {
             );
         }
         let (clock, votes) = (RefCell::new(clock), RefCell::new(votes));
-        ClusterClock { clock, votes, started: now, is_settled: Cell::new(false), trusts_own_clock, metrics }
+        let expects_report = Cell::new(!stores.iter().any(|store| proto::Release::of(store).is_tikv()));
+        ClusterClock {
+            clock,
+            votes,
+            started: now,
+            is_settled: Cell::new(false),
+            expects_report,
+            trusts_own_clock,
+            metrics,
+        }
     }
 
     /// Records the wall clock in the metadata of a store's request. A store that reports none agrees with the leader.
-    pub(crate) fn record_store(&self, store: u64, cx: &CallContext) {
+    pub(crate) fn record_store(&self, state: &State, store: u64, cx: &CallContext) {
+        self.expects_report.set(false);
+        self.votes.borrow_mut().forget(|id| state.store(id).is_none_or(|store| store.state() != StoreState::Up));
         let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
         let (now, wall) = (lease_now(), executor::unix_time());
         let theirs = reported.map_or(wall, |(_, millis): (Watermarks, u64)| from_millis(millis));
@@ -65,16 +78,29 @@ impl ClusterClock {
 
     /// Waits a moment at the start of a term, if the stores have yet to confirm a downtime. The timestamps from before
     /// their reports are as old as the downtime is long, so the locks that carry them would expire at once.
-    pub(super) async fn settle(&self) {
+    ///
+    /// # Errors
+    /// No store has reported by then. Only a store can show that PD's data is an older copy, whose timestamps were issued.
+    pub(super) async fn settle(&self) -> Result<(), Status> {
         while !self.is_settled.get() {
             let now = lease_now();
             let awaits_stores = self.votes.borrow().awaits_stores(offset_of(executor::unix_time(), now));
             if awaits_stores && now.since(self.started) < CONFIRMATION_WAIT {
                 executor::sleep(CONFIRMATION_POLL_INTERVAL).await;
+            } else if awaits_stores && self.expects_report.get() {
+                return Err(Status::unavailable("after a downtime, PD issues no timestamps until a node reports"));
             } else {
                 self.is_settled.set(true);
             }
         }
+        Ok(())
+    }
+
+    /// Extends a positive TTL by the step that the cluster time may still take, so that it does not end early.
+    pub(crate) fn lasting(&self, ttl_seconds: i64) -> i64 {
+        let (time, wall) = (self.now(), executor::unix_time());
+        let may_step = ttl_seconds > 0 && self.votes.borrow().is_undecided(offset_of(wall, lease_now()));
+        ttl_seconds.saturating_add_unsigned(if may_step { wall.seconds().saturating_sub(time.seconds()) } else { 0 })
     }
 
     /// Returns the cluster time. Logs and counts a step of the wall clock since the last call.

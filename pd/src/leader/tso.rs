@@ -96,7 +96,7 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
     if leader_state.tso.is_withheld.get() {
         return Err(Status::unavailable("PD was recovered and issues no timestamps until a node with data reports"));
     }
-    leader_state.clock.settle().await;
+    leader_state.clock.settle().await?;
     tick_if_due(leader_state, TICK);
     let mut rounds = 0;
     loop {
