@@ -28,6 +28,7 @@ const NAMES: &[&str] = &[
     "gc-stopped.json",
     "image",
     "import",
+    "mark",
     "member",
     "mirror-role.json",
     "newest-key-id",

@@ -63,7 +63,8 @@ def test_a_browser_reads_only_under_names_that_a_page_cannot_choose(port):
         for host in address, "localhost:8080", "[::1]:80", "listed.example:2379":
             assert send(address, path, headers | {"Host": host})[0] == 200, host
     node_js = {"User-Agent": "node", "Accept-Language": "*", "Sec-Fetch-Mode": "cors", "Host": "any.example"}
-    assert send(address, path, node_js)[0] == 200
+    for tool in node_js, {"User-Agent": "Mozilla/5.0 (Linux; en-US) PowerShell/7.5.0", "Host": "any.example"}:
+        assert send(address, path, tool)[0] == 200
 
 
 def test_a_foreign_link_opens_a_page_but_starts_no_work(port):
@@ -72,4 +73,5 @@ def test_a_foreign_link_opens_a_page_but_starts_no_work(port):
     assert send(address, path, LINK | {"Sec-Fetch-Dest": "iframe"})[0] == 403
     assert send(address, path, LINK | {"Sec-Fetch-Mode": "no-cors"})[0] == 403
     for work in "/debug/pprof/profile", "/consistency?region=2":
-        assert send(address, work, LINK)[0] == 403
+        for headers in LINK, BROWSER | {"Referer": "http://page.example/"}:
+            assert send(address, work, headers)[0] == 403

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions, ReadDir};
 use std::io::{self, Write};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -133,7 +133,7 @@ pub(crate) struct NewFile {
 impl NewFile {
     /// Fails if `path` exists.
     pub(crate) fn create(path: PathBuf) -> io::Result<NewFile> {
-        Ok(NewFile { file: File::create_new(&path)?, path, is_kept: false })
+        Ok(NewFile { file: create_closed(&path)?, path, is_kept: false })
     }
 
     pub(crate) fn write(&mut self, data: &[u8]) -> io::Result<()> {
@@ -173,7 +173,7 @@ impl LocalSink {
         match fs::hard_link(&self.file.path, &self.target) {
             // Some network filesystems have no hard links. There, an empty file reserves the name first.
             Err(error) if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied) => {
-                File::create_new(&self.target)?;
+                create_closed(&self.target)?;
                 self.rename()?;
             }
             linked => linked?,
@@ -245,9 +245,14 @@ fn sync_parent(path: &Path) -> io::Result<()> {
     File::open(parent(path))?.sync_all()
 }
 
+/// Creates a file that other users cannot open. The umask is not enough, because a default ACL overrides it.
+fn create_closed(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create_new(true).mode(0o660).open(path)
+}
+
 /// Durably creates a directory and its missing parents.
 fn create_dirs(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
-    fs::create_dir_all(path)?;
+    fs::DirBuilder::new().recursive(true).mode(0o770).create(path)?;
     missing.into_iter().try_for_each(sync_parent)
 }

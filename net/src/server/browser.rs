@@ -42,8 +42,9 @@ pub(crate) fn check(head: &Parts, config: &ServerConfig) -> Result<(), Rejection
     if site.is_some_and(|site| !matches!(site, "same-origin" | "none")) && !(is_read && request.follows_link()) {
         return Err(FOREIGN_PAGE);
     }
-    // Old browsers name the page of a form only as the referrer.
-    let page = request.header(ORIGIN.as_str()).or(request.header(REFERER.as_str()).filter(|_| !is_read));
+    // Old browsers name the page of a form only as the referrer. Over plain HTTP, all do so for an image or a link.
+    let is_harmless = is_read && (site.is_some() || !request.may_start_work());
+    let page = request.header(ORIGIN.as_str()).or(request.header(REFERER.as_str()).filter(|_| !is_harmless));
     match page {
         // A proxy in front of the console may replace the host.
         Some(page) if is_read && (site == Some("same-origin") || is_listed(page)) => Ok(()),
@@ -70,16 +71,21 @@ impl Request<'_> {
         // but with a mode, which browsers send only together with the site.
         has(ORIGIN.as_str())
             || has(SITE)
-            || self.header(USER_AGENT.as_str()).is_some_and(|agent| agent.starts_with("Mozilla/"))
+            || self
+                .header(USER_AGENT.as_str())
+                .is_some_and(|agent| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/"))
             || (has(ACCEPT_LANGUAGE.as_str()) && !has(MODE))
     }
 
-    /// Returns whether the browser opens a page for its user. Queries and profiles are excluded, because they start work.
+    /// Returns whether the browser opens a page for its user, and starts no work.
     fn follows_link(&self) -> bool {
         self.header(MODE).is_none_or(|mode| mode == "navigate")
             && self.header(DESTINATION).is_none_or(|destination| destination == "document")
-            && self.0.uri.query().is_none()
-            && !self.0.uri.path().contains("/debug/")
+            && !self.may_start_work()
+    }
+
+    fn may_start_work(&self) -> bool {
+        self.0.uri.query().is_some() || self.0.uri.path().contains("/debug/")
     }
 }
 
