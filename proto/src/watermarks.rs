@@ -33,6 +33,9 @@ pub struct Watermarks {
     /// The version of the newest authorization policy that the observer has put into force.
     #[serde(skip_serializing_if = "is_zero")]
     pub policy_version: u64,
+    /// The checksum of that policy, which tells it from another of its version.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub policy_checksum: u64,
 }
 
 fn is_zero(value: &u64) -> bool {
@@ -54,12 +57,14 @@ impl Watermarks {
     /// Returns the maximum of each value.
     pub fn join(self, other: Watermarks) -> Watermarks {
         let later = if other.timestamp_ms > self.timestamp_ms { other } else { self };
+        let policy = if other.policy_version > self.policy_version { other } else { self };
         Watermarks {
             incarnation: self.incarnation.max(other.incarnation),
             id: self.id.max(other.id),
             keyspace_id: self.keyspace_id.max(other.keyspace_id),
             txn_safe_point: self.txn_safe_point.max(other.txn_safe_point),
-            policy_version: self.policy_version.max(other.policy_version),
+            policy_version: policy.policy_version,
+            policy_checksum: policy.policy_checksum,
             ..later
         }
     }

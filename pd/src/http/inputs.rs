@@ -20,6 +20,7 @@ pub const WATERMARKS_SHAPE: Shape = Object(&[
     ("observed_at_ms", Unsigned),
     ("txn_safe_point", Unsigned),
     ("policy_version", Unsigned),
+    ("policy_checksum", Unsigned),
     // Without a misspelt bound, PD would allocate IDs or timestamps twice.
     (OTHER, Refused),
 ]);

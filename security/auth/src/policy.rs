@@ -100,6 +100,11 @@ impl Policy {
         stored.map_or(Some(0), |stored| Some(serde_json::from_slice::<Stored<Version>>(stored).ok()?.policy.version))
     }
 
+    /// Returns the checksum of a value of [`POLICY_KEY`].
+    pub fn checksum_of(stored: &[u8]) -> u64 {
+        crc32c::crc32c(stored).into()
+    }
+
     /// Returns the value of [`POLICY_KEY`].
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(&Stored { format: FORMAT, policy: self }).expect("plain data is valid JSON")

@@ -66,7 +66,8 @@ async fn update(
     }
     authorizer.load(stored);
     *loaded = Some(revisions(record.as_ref()));
-    pd.raise_watermarks(Watermarks { policy_version: version, ..Watermarks::default() });
+    let policy_checksum = stored.map_or(0, Policy::checksum_of);
+    pd.raise_watermarks(Watermarks { policy_version: version, policy_checksum, ..Watermarks::default() });
     coordinator.wake_watermarks.notify();
     Ok(())
 }

@@ -116,6 +116,7 @@ mod tests {
             observed_at_ms: 5,
             txn_safe_point: 6,
             policy_version: 0,
+            policy_checksum: 0,
         };
         assert_eq!(parse(text.as_bytes()).expect("format 1").watermarks, expected);
         assert!(parse(text.replace(r#""format":1"#, r#""format":2"#).as_bytes()).is_err());

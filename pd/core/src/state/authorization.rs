@@ -5,13 +5,18 @@
 //! takes its place, and only the configured names have access.
 //!
 //! A forced group may count up to that version with changes of its own. So it compares the reports of earlier
-//! incarnations with the version that it started with.
+//! incarnations with the version that it started with. An older copy of PD's directory may do so too, within one incarnation.
+//! That shows in the version's checksum.
+
+use std::collections::BTreeMap;
 
 use super::State;
 use crate::kv::{Op, Record};
 use auth::{Change, POLICY_KEY, Policy, PolicyError};
 use proto::Watermarks;
 
+/// How many versions keep their checksum.
+const CHECKSUMS_MAX: u64 = 256;
 /// The key and the value of the notice with which the health checks report a withdrawal.
 const NOTICE_KEY: &str = "/basalt/notices/authorization";
 const NOTICE: &str = concat!(
@@ -42,12 +47,14 @@ impl State {
         // The lookup takes an empty name for the default keyspace, which a grant must name.
         let keyspace_id = |name: &str| self.keyspace_by_name(name).filter(|_| !name.is_empty()).map(|found| found.id);
         let policy = before.changed(change, keyspace_id).map_err(|error| error.to_string())?;
-        let mut obsolete = vec![NOTICE_KEY.into()];
+        let (mut obsolete, mut checksums, value) = (vec![NOTICE_KEY.into()], self.policy_checksums(), policy.encode());
+        checksums.insert(policy.version, Policy::checksum_of(&value));
+        checksums.retain(|version, _| !is_import && policy.version.abs_diff(*version) < CHECKSUMS_MAX);
         if is_import {
             obsolete.extend([self.keys.forced_policy_version(), self.keys.withdrawn_policy()]);
         }
         let deletes = obsolete.into_iter().filter(|key: &Vec<u8>| self.space.get(key).is_some()).map(Op::delete);
-        let ops = deletes.chain([Op::put(POLICY_KEY, policy.encode())]).collect();
+        let ops = deletes.chain([self.put_checksums(&checksums), Op::put(POLICY_KEY, value)]).collect();
         self.commit(ops);
         Ok(policy.version)
     }
@@ -72,11 +79,13 @@ impl State {
         if is_outdated && seen.incarnation < self.incarnation() {
             self.put_u64(self.keys.forced_policy_version(), seen.policy_version);
         }
+        let no_checksums = self.put_checksums(&BTreeMap::new());
         if !is_outdated || (policy.users.is_empty() && policy.roles.is_empty()) {
-            self.commit(vec![Op::put(POLICY_KEY, Policy { version, ..policy }.encode())]);
+            self.commit(vec![no_checksums, Op::put(POLICY_KEY, Policy { version, ..policy }.encode())]);
             return false;
         }
         self.commit(vec![
+            no_checksums,
             Op::put(self.keys.withdrawn_policy(), policy.encode()),
             Op::put(POLICY_KEY, Policy { version, ..Policy::default() }.encode()),
             Op::put(NOTICE_KEY, NOTICE),
@@ -99,7 +108,18 @@ impl State {
     fn is_outdated_by(&self, seen: &Watermarks) -> bool {
         let is_earlier = seen.incarnation < self.incarnation();
         let shared = if is_earlier { self.get_u64(&self.keys.forced_policy_version()) } else { self.policy_version() };
+        let differs = |checksum: &u64| ![0, *checksum].contains(&seen.policy_checksum);
         shared.is_some_and(|shared| seen.policy_version > shared)
+            || (!is_earlier && self.policy_checksums().get(&seen.policy_version).is_some_and(differs))
+    }
+
+    fn policy_checksums(&self) -> BTreeMap<u64, u64> {
+        let stored = self.space.get(&self.keys.policy_checksums());
+        stored.and_then(|stored| serde_json::from_slice(&stored.value).ok()).unwrap_or_default()
+    }
+
+    fn put_checksums(&self, checksums: &BTreeMap<u64, u64>) -> Op {
+        Op::put(self.keys.policy_checksums(), serde_json::to_vec(checksums).expect("numbers are valid JSON"))
     }
 }
 
@@ -139,6 +159,20 @@ mod tests {
             assert_eq!(after_report(&mut state, 0, 5), (6, 0));
             assert!(state.withdrawn_policy().is_some_and(|policy| policy.users.contains_key("ann")));
         }
+    }
+
+    #[test]
+    fn changes_of_an_older_copy_hide_no_missed_one() {
+        let (mut original, mut copy) = (with_ann(false), with_ann(false));
+        add(&mut original, "bob");
+        let policy_checksum = Policy::checksum_of(&original.policy_record().expect("a policy").value);
+        let seen = Watermarks { policy_version: 2, policy_checksum, ..Watermarks::default() };
+        for user in ["eve", "joe"] {
+            add(&mut original, user);
+            add(&mut copy, user);
+            assert!(copy.is_policy_behind(&seen) && !original.is_policy_behind(&seen));
+        }
+        assert!(copy.catch_up_policy(&seen) && !copy.is_policy_behind(&seen));
     }
 
     #[test]

@@ -108,6 +108,11 @@ impl Keys {
         self.key("basalt/recovery/policy_version")
     }
 
+    /// The checksums of the last versions of the policy. An import or a withdrawal clears them.
+    pub(super) fn policy_checksums(&self) -> Vec<u8> {
+        self.key("basalt/recovery/policy_checksums")
+    }
+
     /// The policy that was withdrawn as outdated. An import deletes it.
     pub(super) fn withdrawn_policy(&self) -> Vec<u8> {
         self.key("basalt/recovery/withdrawn_policy")
