@@ -11,6 +11,7 @@ use basalt::logging::LogFilter;
 use executor::Class;
 use futures_util::FutureExt as _;
 
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// The interval at which a new member checks whether it has written its journal.
 const JOURNAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -48,12 +49,12 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
         executor::spawn_local(Class::Background, allocator::purge());
         let name = config.name.clone();
         let marked_dir = config.has_peer_urls.then(|| config.data_dir.clone());
-        let mut server = pd::PdServer::start(config).await.map_err(explain_lock)?;
+        let mut server = pd::PdServer::start(config.clone()).await.map_err(explain_lock)?;
         if let Some(data_dir) = marked_dir {
             executor::spawn_local(Class::Background, mark_as_member(data_dir));
         }
         // From the ready line on, a signal must stop the member in order.
-        let shutdown = executor::shutdown_signal();
+        let mut shutdown = std::pin::pin!(executor::shutdown_signal().fuse());
         basalt::launch::print_ready(&serde_json::json!({
             "name": name,
             "address": server.addr().to_string(),
@@ -61,14 +62,20 @@ fn run_member(args: &PdArgs, member: &MemberConfig, log_filter: LogFilter) -> Re
             "pid": std::process::id(),
             "io": executor::describe_io(),
         }));
-        let failure = futures_util::select_biased! {
-            () = shutdown.fuse() => None,
-            error = server.failed().fuse() => Some(error),
-        };
-        match failure {
-            Some(error) => Err(error.into()),
-            None => Ok(server.stop().await?),
+        let config = pd::PdConfig { listen: server.addr(), force_new_cluster: None, ..config };
+        loop {
+            let outdated = server.outdated();
+            futures_util::select_biased! {
+                () = shutdown => break,
+                error = server.failed().fuse() => return Err(error.into()),
+                () = outdated.fuse() => tracing::warn!("starting again, in order to inherit the cluster's authorization"),
+            }
+            server.stop().await?;
+            // The cancelled tasks have yet to close the ports.
+            executor::sleep(RESTART_DELAY).await;
+            server = pd::PdServer::start(config.clone()).await?;
         }
+        Ok(server.stop().await?)
     })
 }
 

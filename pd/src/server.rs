@@ -149,6 +149,12 @@ impl PdServer {
         &self.member.metrics
     }
 
+    /// Waits until the cluster has authorization, and this member would inherit it by a restart.
+    pub fn outdated(&self) -> impl Future<Output = ()> + use<> {
+        let member = Rc::clone(&self.member);
+        async move { facts::until_inheritance(&member).await }
+    }
+
     /// Waits until the member fails and returns the cause. It cannot serve afterwards and should be stopped.
     pub async fn failed(&mut self) -> PdError {
         self.member.until_stopped().await;

@@ -39,7 +39,7 @@ pub(super) async fn run(cluster: &Cluster, console: &Console) -> Result<()> {
     Ok(())
 }
 
-async fn fetch(cluster: &Cluster, address: &str, path: &str) -> Result<bytes::Bytes> {
+pub(super) async fn fetch(cluster: &Cluster, address: &str, path: &str) -> Result<bytes::Bytes> {
     let response = net::fetch(address, cluster.channels.tls.as_ref(), ("GET", path), &[], HTTP_TIMEOUT).await?;
     ensure!(response.status == 200, "HTTP status {}", response.status);
     Ok(response.body)

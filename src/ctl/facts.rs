@@ -36,10 +36,11 @@ pub(super) async fn run(command: FactsCommand, cluster: &Cluster, console: &Cons
         let fact = named(&fact).with_context(|| format!("unknown fact `{fact}`; the facts are {names}"))?;
         let wanted = parse(fact, &value).with_context(|| format!("invalid {fact}"))?;
         check_change(fact, &wanted, &survey)?;
+        let now_ms = base::TimeStamp(Box::pin(pd.timestamps(1)).await.unwrap_or(0)).millis();
         let set = |found: Option<FactsRecord>| {
             let first = || FactsRecord::new(pd.cluster_id(), survey.facts().unwrap_or_else(defaults));
             let mut record = found.unwrap_or_else(first);
-            record.set(fact, &wanted);
+            record.set(fact, &wanted, now_ms);
             record
         };
         survey.record = Some(Box::pin(pd.update_facts_record(set)).await?);
@@ -88,15 +89,18 @@ fn parse(fact: Fact, value: &str) -> Result<ClusterFacts> {
         }
         Fact::EntryMaxSize => {
             facts.entry_bytes_max = parse_size(value)?;
-            let is_valid = (1..=ENTRY_BYTES_MAX as u64).contains(&facts.entry_bytes_max);
-            ensure!(is_valid, "it must be from 1B to {}MiB", ENTRY_BYTES_MAX >> 20);
+            let is_valid = (1024..=ENTRY_BYTES_MAX as u64).contains(&facts.entry_bytes_max);
+            ensure!(is_valid, "it must be from 1KiB to {}MiB", ENTRY_BYTES_MAX >> 20);
         }
     }
     Ok(facts)
 }
 
 fn check_change(fact: Fact, wanted: &ClusterFacts, survey: &Survey) -> Result<()> {
-    let current = survey.facts().unwrap_or_else(defaults);
+    // A new record would have to guess the format, and new nodes would inherit the guess.
+    let current = survey.facts().or_else(|| (fact == Fact::Format).then(defaults)).context(
+        "the cluster has no facts yet, and no store shows any on its status port; start a node with this release first",
+    )?;
     ensure!(
         !(matches!(fact, Fact::Authorization | Fact::Encryption) && current.is_weaker(fact, wanted)),
         "{fact} needs settings that only the files have; to raise it, restart the processes with {}",

@@ -86,6 +86,12 @@ def test_absent_keys_inherit_and_conflicts_are_named(stack, tmp_path):
     assert "never changes" in site.ctl.error("facts", "set", "format", "V1")
 
 
+def test_no_command_guesses_the_format(stack, tmp_path):
+    site = Site(stack, tmp_path)
+    assert "has no facts yet" in site.ctl.error("facts", "set", "gc-life-time", "30d")
+    assert site.facts(site.node("a", TTL).ready())["format"] == "V1TTL"
+
+
 def test_a_node_that_starts_before_pd_inherits(stack, tmp_path):
     site = Site(stack, tmp_path)
     site.node("a", "storage.api-version = 2").ready()
@@ -146,6 +152,21 @@ def test_nodes_and_pd_members_inherit_authorization(stack, tmp_path):
     stranger = Ctl(site.address, *flags(certs, "stranger"))
     assert "permission denied" in stranger.error("facts", "set", "authorization", "off")
     assert site.facts()["authorization"] == "enforce"
+
+
+def test_a_running_pd_member_inherits_authorization_which_guards_the_facts_in_every_mode(stack, tmp_path):
+    certs = tmp_path / "certs"
+    succeeds("cert", "init", "--dir", certs)
+    succeeds("cert", "issue", "stranger", "--dir", certs)
+    tls = tls_settings(certs, "node")
+    site = Site(stack, tmp_path, tls, flags(certs, "admin"))
+    site.node("a", tls + authorization().replace("enforce", "log")).ready()
+    wait_for("PD's authorization", lambda: site.ctl.run("auth", "show").returncode == 0)
+    stranger = Ctl(site.address, *flags(certs, "stranger"))
+    assert "only the role admin" in stranger.error("facts", "set", "gc-life-time", "1s")
+    assert "protection-lags" not in site.warnings()
+    site.node("a", tls + authorization()).ready()
+    assert "protection-lags" in site.warnings()
 
 
 def test_a_rebuilt_pd_gets_the_record_from_the_members_and_not_from_a_new_node(stack, tmp_path):

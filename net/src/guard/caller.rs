@@ -142,7 +142,7 @@ impl Caller {
     /// Records a denial, and fails unless the mode only logs.
     #[cold]
     pub fn deny(&self, call: &dyn Display, denial: Denial) -> Result<(), Refusal> {
-        if self.is_enforced() {
+        if self.is_enforced() || denial == Denial::Facts {
             return Err(self.refuse(call, denial));
         }
         self.log_denial(call, denial, "served a call that the policy denies");

@@ -12,6 +12,7 @@ use pd_core::raft::PersistentState;
 use proto::rpc::{Code, Status};
 use serde::{Deserialize, Serialize};
 
+use super::Member;
 use super::group::with_scheme;
 use crate::config::PdConfig;
 use crate::error::PdError;
@@ -19,6 +20,7 @@ use crate::error::PdError;
 const FILE: &str = "own-facts.json";
 const FORMAT: u32 = 1;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The protections of the member's last start. See docs/reference/formats.md.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +105,27 @@ pub(super) fn admit(config: &PdConfig, record: &FactsRecord, past: Past) -> Resu
         return Ok(());
     }
     Err(PdError::Inherits(Box::new(Inheritance { facts: values, names: record.names().clone() })))
+}
+
+/// Waits until a member that runs without authorization would inherit it at a start. That happens when the nodes give
+/// their record back to a rebuilt PD.
+pub(crate) async fn until_inheritance(member: &Member) {
+    let config = &member.config;
+    if config.server.authorizer.is_some() || config.server.tls.is_none() || !config.absent.authorization_mode {
+        return std::future::pending().await;
+    }
+    loop {
+        executor::sleep(POLL_INTERVAL).await;
+        let stored = member.node.borrow().state().space().get(FactsRecord::KEY.as_bytes()).map(|it| it.value.clone());
+        if let Some(Ok(record)) = stored.map(|value| FactsRecord::decode(&value))
+            && record.facts.authorization != Mode::Off
+            && let Err(PdError::Inherits(inherited)) =
+                admit(config, &record, Past::Had(Stored::of(config).among(&record.facts)))
+            && inherit(&mut PdConfig::clone(config), &inherited).is_ok()
+        {
+            return;
+        }
+    }
 }
 
 /// Gives the configuration the values of [`PdError::Inherits`].

@@ -153,6 +153,7 @@ async fn route(member: &Rc<Member>, request: &HttpRequest, path: &[&str]) -> Htt
             "git_hash": "",
             "basalt_release": env!("CARGO_PKG_VERSION"),
             "basalt_supported_level": proto::Level::NEWEST,
+            "basalt_authorization": member.config.server.authorizer.as_ref().map(|it| it.settings().mode).unwrap_or_default(),
             "start_timestamp": member.started.seconds(),
         })),
         ("POST", ["pd", "api", "v1", "leader", "resign"]) => transfer_leader(member, None).await,

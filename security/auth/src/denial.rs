@@ -23,6 +23,9 @@ pub enum Denial {
     ColumnFamily,
     #[error("the user's roles do not cover these keys of PD's etcd")]
     Etcd,
+    /// This one holds in every mode, because the facts outlast the mode that only logs.
+    #[error("only the role admin may change the cluster facts")]
+    Facts,
     #[error("the user has no grant in the keyspace, or none that allows writes")]
     Keyspace,
     #[error("PD has not allocated the request's timestamp; take timestamps from PD, not from a clock")]
@@ -42,7 +45,7 @@ impl Denial {
         match self {
             Denial::NoPolicy => 0,
             Denial::UnknownUser => 1,
-            Denial::Role(_) => 2,
+            Denial::Role(_) | Denial::Facts => 2,
             Denial::Read
             | Denial::Write
             | Denial::ColumnFamily

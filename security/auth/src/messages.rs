@@ -83,13 +83,15 @@ pub(crate) fn any_writer(rights: &Rights, _: Bytes) -> Result<(), Denial> {
 
 /// Checks the comparisons and both branches. Every writable key is readable, which covers `prev_kv`.
 fn check_txn(rights: &Rights, txn: &etcd::TxnRequest) -> Result<(), Denial> {
-    txn.compare.iter().try_for_each(|compare| rights.check_etcd(Read, &compare.key, &compare.range_end))?;
-    txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).try_for_each(|op| match op {
+    let compares = txn.compare.iter().map(|compare| rights.check_etcd(Read, &compare.key, &compare.range_end));
+    let ops = txn.success.iter().chain(&txn.failure).filter_map(|op| op.request.as_ref()).map(|op| match op {
         request_op::Request::RequestRange(range) => rights.check_etcd(Read, &range.key, &range.range_end),
         request_op::Request::RequestPut(put) => rights.check_etcd(ReadWrite, &put.key, b""),
         request_op::Request::RequestDeleteRange(range) => rights.check_etcd(ReadWrite, &range.key, &range.range_end),
         request_op::Request::RequestTxn(inner) => check_txn(rights, inner),
-    })
+    });
+    // A denial that is only logged must not hide one that always holds.
+    compares.chain(ops).filter_map(Result::err).min_by_key(|denial| *denial != Denial::Facts).map_or(Ok(()), Err)
 }
 
 fn check_meta_read(rights: &Rights, key: Bytes, end: Bytes) -> Result<(), Denial> {

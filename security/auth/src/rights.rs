@@ -4,6 +4,9 @@ use crate::resource_groups::{KEYSPACES, groups_of};
 use crate::spans::{Span, Spans, of_key, of_keyspace, of_prefix};
 use crate::{Access, Denial, Grant, Policy, Roles, Settings};
 
+/// The prefix of the cluster facts in PD's etcd.
+const FACTS: &str = "/basalt/facts/";
+
 /// The txn safe point in etcd, without which client-go stops reading after 100 s.
 pub(crate) const SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 
@@ -62,7 +65,7 @@ impl Rights {
             etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
         }
         if roles.has_any(Roles::MONITOR) || roles.has_any(Roles::BACKUP) {
-            etcd_read.push(of_prefix("/basalt/facts/"));
+            etcd_read.push(of_prefix(FACTS));
         }
         if [Roles::GC, Roles::CDC, Roles::BACKUP].into_iter().any(|role| roles.has_any(role)) {
             etcd_read.push(of_prefix("/basalt/restore/period/"));
@@ -130,11 +133,13 @@ impl Rights {
     /// zero byte all keys from `key` on.
     pub fn check_etcd(&self, access: Access, key: &[u8], end: &[u8]) -> Result<(), Denial> {
         let spans = if access == Access::Read { &self.etcd_read } else { &self.etcd_write };
-        Denial::Etcd.unless(match end {
-            [] => spans.contains(key),
-            [0] => spans.covers(key, b""),
-            end => spans.covers(key, end),
-        })
+        let end = match end {
+            [] => &[key, b"\0"].concat(),
+            [0] => &b""[..],
+            end => end,
+        };
+        let changes_facts = access == Access::ReadWrite && Spans::from_iter([of_prefix(FACTS)]).overlaps(key, end);
+        if changes_facts { Denial::Facts } else { Denial::Etcd }.unless(spans.covers(key, end))
     }
 
     /// Fails unless the user may follow the changes between two encoded keys. A bound that is none is unbounded.
@@ -200,8 +205,11 @@ mod tests {
     #[test]
     fn no_role_below_admin_writes_the_keys_of_pd_or_the_policy() {
         let rights = resolve("ann", &["tidb", "cdc", "backup"]);
-        for (key, end) in [(crate::POLICY_KEY, ""), ("/pd/cluster_id", ""), ("/", "0"), ("/a", "\0"), ("\0", "\0")] {
+        for (key, end) in [(crate::POLICY_KEY, ""), ("/pd/cluster_id", "")] {
             assert_eq!(rights.check_etcd(Access::ReadWrite, key.as_bytes(), end.as_bytes()), Err(Denial::Etcd));
+        }
+        for (key, end) in [("/basalt/facts/record", ""), ("/", "0"), ("/a", "\0"), ("\0", "\0")] {
+            assert_eq!(rights.check_etcd(Access::ReadWrite, key.as_bytes(), end.as_bytes()), Err(Denial::Facts));
         }
         assert_eq!(rights.check_etcd(Access::ReadWrite, b"/tidb/", b"/tidb0"), Ok(()));
     }

@@ -4,12 +4,17 @@
 
 use anyhow::Result;
 use futures_util::future::join_all;
-use pd_client::{ClusterFacts, Fact, FactsRecord, MemberFacts, PdClient, PdClientError};
+use pd_client::{AuthorizationMode, ClusterFacts, Fact, FactsRecord, MemberFacts, PdClient, PdClientError};
+use proto::pdpb;
 use proto::rpc::Code;
+use serde::Deserialize as _;
+use serde_json::Value;
 
 use super::{Finding, PROBE_TIMEOUT, Report};
 use crate::ctl::cluster::Cluster;
-use crate::ctl::encryption::member_report;
+use crate::ctl::encryption::{fetch, member_report};
+use crate::ctl::output::{Format, items};
+use crate::ctl::pd_api::get;
 
 /// The record, and the values of the stores that are not tombstones.
 pub(in crate::ctl) struct Survey {
@@ -31,7 +36,8 @@ impl Survey {
 }
 
 pub(super) async fn check(cluster: &Cluster, report: &mut Report) -> Result<()> {
-    let survey = match Box::pin(Survey::take(cluster, &cluster.pd_client().await?)).await {
+    let pd = cluster.pd_client().await?;
+    let survey = match Box::pin(Survey::take(cluster, &pd)).await {
         // Under a PD of 0.4.0, only an administrator may read the record.
         Err(PdClientError::Call(status)) if status.code == Code::PermissionDenied => {
             report.add([Finding::warning("unchecked", &[], format!("failed to check the cluster facts: {status}"))]);
@@ -53,7 +59,37 @@ pub(super) async fn check(cluster: &Cluster, report: &mut Report) -> Result<()> 
         is_plain.then(|| Finding::warning("pd-not-encrypted", &[member.member_id], message))
     });
     report.add(join_all(plain).await.into_iter().flatten());
+    let modes =
+        cluster.members.iter().map(|member| Box::pin(compare_authorization(cluster, member, facts.authorization)));
+    report.add(join_all(modes).await.into_iter().flatten());
+    if facts.is_encrypted
+        && may_read_log_task(cluster).await
+        && let Ok(Some(task)) = Box::pin(pd.log_task()).await
+        && task.info.security_config.is_none_or(|config| config.encryption.is_none())
+    {
+        let message =
+            "the cluster is encrypted, but its log backup is in plain text; start a new one with a key".to_owned();
+        report.add([Finding::warning("log-not-encrypted", &[], message)]);
+    }
     Ok(())
+}
+
+/// The task can hold a key, so the role `monitor` would only get a denial in the audit log.
+async fn may_read_log_task(cluster: &Cluster) -> bool {
+    let user = cluster.http(&get("/basalt/user", Format::Fields)).await.unwrap_or_default();
+    !user["roles"].is_array() || items(&user["roles"]).any(|role| role == "admin" || role == "backup")
+}
+
+async fn compare_authorization(cluster: &Cluster, member: &pdpb::Member, wanted: AuthorizationMode) -> Option<Finding> {
+    let status = fetch(cluster, member.client_urls.first()?, "/pd/api/v1/status");
+    let status: Value = serde_json::from_slice(&executor::timeout(PROBE_TIMEOUT, status).await.ok()?.ok()?).ok()?;
+    let own = AuthorizationMode::deserialize(&status["basalt_authorization"]).ok().filter(|own| *own != wanted)?;
+    let (name, keys) = (&member.name, Fact::Authorization.keys());
+    let lagging = if (own as u8) < wanted as u8 { "it" } else { "the nodes" };
+    let message = format!(
+        "PD member {name} has authorization {own}, but the cluster has {wanted}; restart {lagging} with {keys}"
+    );
+    Some(Finding::warning("protection-lags", &[member.member_id], message))
 }
 
 fn compare(cluster: &ClusterFacts, members: &MemberFacts) -> Vec<Finding> {

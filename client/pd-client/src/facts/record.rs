@@ -32,7 +32,7 @@ pub struct FactsRecord {
     pub cluster_id: u64,
     /// The values.
     pub facts: ClusterFacts,
-    /// How often an administrator has set each fact. Between two such commands, a value only rises.
+    /// When an administrator last set each fact, in PD's milliseconds. Between two such commands, a value only rises.
     commands: BTreeMap<Fact, u64>,
     names: ServerNames,
     name_changes: u64,
@@ -68,10 +68,12 @@ impl FactsRecord {
         }
     }
 
-    /// Takes one value of `wanted` on an administrator's command. It replaces that of all earlier copies.
-    pub fn set(&mut self, fact: Fact, wanted: &ClusterFacts) {
+    /// Takes one value of `wanted` on an administrator's command. It replaces that of all earlier copies, including
+    /// those with commands that PD has lost.
+    pub fn set(&mut self, fact: Fact, wanted: &ClusterFacts, now_ms: u64) {
         self.facts.take(fact, wanted);
-        *self.commands.entry(fact).or_default() += 1;
+        let last = self.commands.entry(fact).or_default();
+        *last = now_ms.max(*last + 1);
     }
 
     /// Takes from `other` each value that follows a later command, or that is stronger after the same one.

@@ -131,7 +131,12 @@ impl PdClient {
     /// none responds.
     pub async fn cluster_facts(&self, tls: Option<&net::Tls>) -> Result<Option<ClusterFacts>, PdClientError> {
         match self.facts_record().await {
-            Ok(Some(record)) => return Ok(Some(record.facts)),
+            Ok(Some(FactsRecord { mut facts, .. })) => {
+                // A store of release 0.4.0 does not raise the record.
+                let members = Box::pin(self.facts_of_stores(&self.member_stores().await?, tls)).await?;
+                members.surveyed.iter().for_each(|store| facts.raise(&members.facts[store]));
+                return Ok(Some(facts));
+            }
             Ok(None) => {}
             // A PD of release 0.4.0 shows the record only to administrators.
             Err(PdClientError::Call(status)) if status.code == Code::PermissionDenied => {}

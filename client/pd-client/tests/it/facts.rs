@@ -74,10 +74,20 @@ fn a_given_key_contradicts_another_format() {
 }
 
 #[test]
+fn a_command_outlasts_earlier_ones_that_pd_has_lost() {
+    let [mut lost, mut forced] = [(); 2].map(|()| FactsRecord::new(7, STRONG));
+    for now_ms in [1000, 2000] {
+        lost.set(Fact::GcLifeTime, &DEFAULTS, now_ms);
+    }
+    forced.set(Fact::GcLifeTime, &STRONG, 3000);
+    assert_eq!(forced.join(&lost).facts, STRONG);
+}
+
+#[test]
 fn only_a_command_lowers_a_fact_whichever_copy_is_older() {
     let (weak, strong) = (FactsRecord::new(7, DEFAULTS), FactsRecord::new(7, STRONG));
     let mut lowered = strong.clone();
-    lowered.set(Fact::Encryption, &DEFAULTS);
+    lowered.set(Fact::Encryption, &DEFAULTS, 1000);
     lowered.set_names(ServerNames { nodes: vec!["node".into()], admins: vec!["root".into()] });
     assert_eq!(lowered.facts, ClusterFacts { is_encrypted: false, ..STRONG });
     let mut raised = lowered.clone();
