@@ -81,6 +81,15 @@ def test_raw_writes_of_a_transactions_records_are_refused(client, records, cf):
         assert "change that key in a transaction" in client.ask(request).error
 
 
+def test_br_adds_versions_of_the_schema_with_raw_puts(client, key):
+    schema = b"mDB:" + key
+    committed(client, 10, 11, {schema: b"table"})
+    record = client.ask(kv.RawGetRequest(key=versioned(schema, 11), cf="write")).value
+    pairs = [kv.KvPair(key=versioned(schema, 5), value=record)]
+    assert is_empty(client.ask(kv.RawBatchPutRequest(pairs=pairs, cf="write")))
+    assert client.ask(get(schema, 6)).value == b"table"
+
+
 @pytest.mark.parametrize("cf", CFS)
 def test_a_transactional_range_delete_refuses_raw_keys(client, key, cf):
     committed(client, 10, 11, {key + b"b": LONG})

@@ -19,6 +19,8 @@ use shard::{InjectedBug, RegionError, WriteOptions, hex};
 
 /// Keys per write of a range delete that has to spare transactional keys.
 const KEYS_PER_DELETE: usize = 256;
+/// The prefix of TiDB's schema. `br restore point` writes its versions with raw puts.
+const SCHEMA_PREFIX: &[u8] = b"mDB";
 
 /// A range that the other kind cannot write to while this exists.
 pub(crate) struct Searched<'a> {
@@ -52,8 +54,10 @@ impl Request {
             .raw_fences
             .wait_for(|start, end| keys().any(|(_, key)| base::keys::contains(start, end, key)))
             .await?;
+        let is_restore = |change: &Modify| matches!(change, Modify::Put { key, .. } if key.starts_with(SCHEMA_PREFIX));
+        let others = changes.iter().filter(|change| !is_restore(change)).filter_map(point_key);
         let suspects: Vec<_> =
-            keys().filter(|(_, key)| may_be_transactional(key)).map(|(cf, key)| (cf, key.clone())).collect();
+            others.filter(|(_, key)| may_be_transactional(key)).map(|(cf, key)| (cf, key.clone())).collect();
         if suspects.is_empty() {
             return Ok(());
         }
