@@ -111,7 +111,10 @@ fn notify_target_merged(coordinator: &Coordinator, source: RegionId, target: Reg
 
 /// Notifies a target that its local source peer was destroyed before the merge was applied.
 fn notify_source_destroyed(coordinator: &Coordinator, source: RegionId, target: RegionId, shard: ShardId) {
-    let Some(peer) = coordinator.regions.tombstone(source).map(|tombstone| tombstone.peer) else { return };
+    // A node that has lost data may have lost any peer without a tombstone, and a merged region has no leader to restore it.
+    let has_loss = coordinator.host().is_ok_and(|host| host.node.resources.log_loss.is_open());
+    let destroyed = coordinator.regions.tombstone(source).map(|tombstone| tombstone.peer);
+    let Some(peer) = has_loss.then_some(PeerId(u64::MAX)).or(destroyed) else { return };
     coordinator.send_to_shard(shard, ShardMessage::MergeSourceDestroyed { shard, region: target, source, peer });
 }
 
@@ -194,7 +197,7 @@ mod tests {
         PeerView { peer: PeerId(region.id), region, initial_version: 1, leader: None, merge_target: None, is_broken }
     }
 
-    /// Starts a core that stands in for the shard of `peers`, and records the regions that it is told to destroy.
+    /// Starts a core that stands in for the shard of `peers`, and records the regions that it is told are to go or gone.
     fn start_core(peers: [PeerView; 2], destroyed: Rc<RefCell<Vec<u64>>>) -> Rc<CoreHost> {
         let (sender, receiver) = executor::mailbox(16);
         let node = NodeShared {
@@ -214,6 +217,9 @@ mod tests {
                     reply.send(peers.iter().find(|peer| peer.region.id == region.0).cloned())
                 }
                 Control::Shard(ShardMessage::DestroyPeer { region, .. }) => destroyed.borrow_mut().push(region.0),
+                Control::Shard(ShardMessage::MergeSourceDestroyed { source, .. }) => {
+                    destroyed.borrow_mut().push(source.0)
+                }
                 _ => {}
             }
         };
@@ -245,6 +251,26 @@ mod tests {
             let peers = [local(region(1, "a", "b", 1), is_broken), local(target.clone(), false)];
             assert_eq!(destroyed_after(peers, vec![(1, target)]), destroyed);
         }
+    }
+
+    #[test]
+    fn a_target_stops_waiting_for_an_absent_source_only_after_a_loss() {
+        let scenario = async move {
+            let (coordinator, gone) = (Coordinator::new(&ShardConfig::default()), Rc::new(RefCell::default()));
+            let peers = [region(2, "b", "c", 1), region(3, "c", "d", 1)].map(|region| local(region, false));
+            register_region(&coordinator, ShardId(0), &peers[0].region, 0);
+            let host = start_core(peers, gone.clone());
+            coordinator.attach(host.clone());
+            for expected in [vec![], vec![1]] {
+                colocate(&coordinator, RegionId(1), RegionId(2), 0);
+                executor::sleep(Duration::from_secs(1)).await;
+                assert_eq!(gone.take(), expected);
+                host.node.resources.log_loss.report();
+            }
+        };
+        let sim = Sim::new(1, SimConfig::default());
+        let node = sim.add_node("node", Ipv4Addr::new(10, 0, 0, 1).into());
+        sim.block_on(node, scenario, Duration::from_secs(10)).expect("no timeout");
     }
 
     /// Region 1 waits for its target, region 2. The target of that is not on the node, and overlaps region 1.
