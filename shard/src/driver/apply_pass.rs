@@ -333,7 +333,7 @@ impl<'a> ApplyPass<'a> {
             resolved_ts,
             corruptions_repaired: peer.repair.corruptions_repaired,
             has_caught_up: peer.role.has_caught_up.get(),
-            was_alone_at_loss: peer.role.was_alone_at_loss,
+            was_alone_at_loss: peer.repair.was_alone_at_loss,
         };
         self.children.extend(children.into_iter().map(|child| (child, peer.is_leader(), inherited)));
         self.shard.run_state.wake(Background::Maintenance);
@@ -400,7 +400,7 @@ impl<'a> ApplyPass<'a> {
             child.inherit_resolved_ts(inherited.resolved_ts);
             child.repair.corruptions_repaired = inherited.corruptions_repaired;
             child.role.has_caught_up.set(inherited.has_caught_up);
-            child.role.was_alone_at_loss = inherited.was_alone_at_loss;
+            child.repair.was_alone_at_loss = inherited.was_alone_at_loss;
             tracing::debug!(%region, is_leader, "peer created by a split");
             if is_leader && !child.raft.is_sole_voter() {
                 retry_campaign(self.shard, &child);

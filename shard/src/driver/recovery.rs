@@ -87,7 +87,10 @@ impl Opened {
             let regions: Vec<RegionId> = shard.region_ids();
             if shard.ctx.resources.log_loss.is_open() {
                 let mut peers = shard.peers.borrow_mut();
-                peers.values_mut().for_each(|peer| peer.role.was_alone_at_loss = peer.raft.is_sole_voter());
+                peers
+                    .values_mut()
+                    .filter(|it| it.raft.is_sole_voter())
+                    .for_each(|it| it.repair.was_alone_at_loss = true);
             }
             if log.encryption().is_enabled() {
                 executor::spawn_local(executor::Class::Background, encrypt_plain_ssts(shard.clone()));

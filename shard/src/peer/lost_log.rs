@@ -59,7 +59,7 @@ impl PeerState {
     /// Returns whether this peer is the sole voter only by files that have lost entries. It must not elect itself, because
     /// the region may have gained voters. Otherwise writes are gone, which only an administrator may accept.
     pub(crate) fn is_doubtful_sole_voter(&self) -> bool {
-        self.role.was_alone_at_loss && !self.role.has_caught_up.get() && self.raft.is_sole_voter()
+        self.repair.was_alone_at_loss && !self.role.has_caught_up.get() && self.raft.is_sole_voter()
     }
 
     /// Returns whether the region may have changed without this peer, even if it seems to be the sole voter.

@@ -38,6 +38,8 @@ pub(crate) struct PeerRepair {
     pub(super) reports: BTreeMap<u64, HealthReport>,
     /// The deadline of its snapshot request, which an arriving snapshot postpones.
     pub(crate) waits_until: Option<Instant>,
+    /// The node has lost entries, and started with this peer as the sole voter.
+    pub(crate) was_alone_at_loss: bool,
     /// The last request went to an intact peer.
     pub(crate) has_donor: bool,
     /// Since when the leader has had entries that it cannot commit without this peer.
@@ -86,7 +88,8 @@ impl PeerRepair {
     /// Forgets the attempts of a repair that has ended.
     pub(crate) fn finish(&mut self) {
         let (corruptions_repaired, reports) = (self.corruptions_repaired, std::mem::take(&mut self.reports));
-        *self = PeerRepair { corruptions_repaired, reports, ..PeerRepair::default() };
+        let was_alone_at_loss = self.was_alone_at_loss;
+        *self = PeerRepair { corruptions_repaired, reports, was_alone_at_loss, ..PeerRepair::default() };
     }
 }
 

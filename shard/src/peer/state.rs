@@ -94,8 +94,6 @@ pub(crate) struct RoleState {
     pub(crate) reported_pending: u16,
     /// A check after the node's start has found the peer up to date.
     pub(crate) has_caught_up: Cell<bool>,
-    /// The node has lost entries, and started with this peer as the sole voter.
-    pub(crate) was_alone_at_loss: bool,
 }
 
 /// The proposals that wait for their entries to be applied.

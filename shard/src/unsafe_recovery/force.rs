@@ -75,7 +75,7 @@ fn activate(peer: &mut PeerState, ready: &mut ReadyBatch) {
     let (region, index, was_blocked) = (peer.meta.region_id(), peer.raft.last_index(), peer.is_blocked());
     tracing::warn!(%region, applied = peer.meta.applied_index, last_index = index, "became a force leader");
     peer.force = Force::Active { since: executor::now(), was_blocked };
-    peer.role.was_alone_at_loss = false;
+    peer.repair.was_alone_at_loss = false;
     peer.lease.fail_reads(&RegionError::RecoveryInProgress(region));
     if !was_blocked {
         peer.raft.handle(RaftInput::KnownCommitted { index });
