@@ -194,6 +194,8 @@ fn v1_data_directory_is_upgraded() {
             let id =
                 pd.pd.alloc_id(cx(), &pdpb::AllocIdRequest { header: pd.header(), count: 0 }).await.expect("an id").id;
             assert_eq!(id, 1_001 + 1_000 * start);
+            // After a downtime, timestamps wait for a store.
+            pd.store_heartbeat(pdpb::StoreStats { store_id: 1, ..Default::default() }).await;
             let (requests, mut responses) = pd.pd.tso(cx()).await.expect("the stream opens");
             requests
                 .send(&pdpb::TsoRequest { header: pd.header(), count: 1, ..Default::default() })

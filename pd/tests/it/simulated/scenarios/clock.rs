@@ -56,6 +56,11 @@ fn timestamps_take_a_long_step_only_with_the_stores() {
         if restarts {
             cluster.sim.kill(cluster.machines[0]);
             cluster.start(0);
+            cluster.sim.run_for(secs(3));
+            let issued = cluster.timestamps.borrow().len();
+            cluster.sim.run_for(secs(3));
+            assert_eq!(cluster.timestamps.borrow().len(), issued, "no store has reported");
+            cluster.heartbeats(&[1], 5);
         }
         assert!((9_900..10_100).contains(&advance(&cluster)));
         assert!((-3_605..-3_590).contains(&lead_seconds(&cluster)), "{}", lead_seconds(&cluster));
