@@ -27,7 +27,9 @@ impl Request {
     pub(super) fn inject_into_prewrite(&self, message: &mut kv::PrewriteRequest) {
         match self.injected_bug_in(&message.context) {
             Some(InjectedBug::PrewriteSkipsConflictCheck) => message.skip_constraint_check = true,
-            Some(InjectedBug::PrewriteSkipsPessimisticLockCheck) => message.pessimistic_actions.clear(),
+            Some(InjectedBug::PrewriteSkipsPessimisticLockCheck) => {
+                message.pessimistic_actions.fill(kv::prewrite_request::PessimisticAction::SkipPessimisticCheck as i32);
+            }
             Some(InjectedBug::PrimaryOmitsSecondaries) => message.secondaries.clear(),
             Some(InjectedBug::InsertSkipsExistenceCheck) => {
                 let inserts = message.mutations.iter_mut().filter(|mutation| mutation.op() == kv::Op::Insert);
