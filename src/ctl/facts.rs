@@ -15,6 +15,8 @@ use super::health::facts::Survey;
 use super::output::table;
 use crate::config::{parse_duration, parse_size};
 
+const NO_TIMESTAMP: &str = "the change needs a timestamp; if no node runs, start a node with its previous file first";
+
 #[derive(clap::Subcommand)]
 pub(super) enum FactsCommand {
     /// Show the cluster's values, and those with which each store runs.
@@ -36,7 +38,11 @@ pub(super) async fn run(command: FactsCommand, cluster: &Cluster, console: &Cons
         let fact = named(&fact).with_context(|| format!("unknown fact `{fact}`; the facts are {names}"))?;
         let wanted = parse(fact, &value).with_context(|| format!("invalid {fact}"))?;
         check_change(fact, &wanted, &survey)?;
-        let now_ms = base::TimeStamp(Box::pin(pd.timestamps(1)).await.unwrap_or(0)).millis();
+        // The timestamp orders this command after those that PD has lost. The format is set when no node is left.
+        let now_ms = match fact {
+            Fact::Format => 0,
+            _ => base::TimeStamp(Box::pin(pd.timestamps(1)).await.context(NO_TIMESTAMP)?).millis(),
+        };
         let set = |found: Option<FactsRecord>| {
             let first = || FactsRecord::new(pd.cluster_id(), survey.facts().unwrap_or_else(defaults));
             let mut record = found.unwrap_or_else(first);

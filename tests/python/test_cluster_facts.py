@@ -92,6 +92,17 @@ def test_no_command_guesses_the_format(stack, tmp_path):
     assert site.facts(site.node("a", TTL).ready())["format"] == "V1TTL"
 
 
+def test_a_forced_pd_takes_no_command_that_a_lost_one_could_undo(stack, tmp_path):
+    site = Site(stack, tmp_path)
+    site.node("a").ready()
+    site.running["a"].kill()
+    site.member("pd", "", "--force-new-cluster", address=site.address).ready()
+    assert "start a node" in site.ctl.error("facts", "set", "gc-life-time", "30d")
+    site.node("a").ready()
+    site.ctl("facts", "set", "gc-life-time", "30d")
+    assert site.facts()["gc-life-time"] == "30d"
+
+
 def test_a_node_that_starts_before_pd_inherits(stack, tmp_path):
     site = Site(stack, tmp_path)
     site.node("a", "storage.api-version = 2").ready()
