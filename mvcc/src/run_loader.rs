@@ -45,10 +45,13 @@ pub fn load(view: &impl ReadView, kind: RunKind, range: (&[u8], &[u8]), limits: 
     if matches!(kind, RunKind::Txn | RunKind::Raw(RawMode::V2)) && !divides_keys(lower) {
         return Vec::new();
     }
-    let (mut drafts, mut cursors, mut total): (Vec<Draft>, _, _) = (Vec::new(), Cursors::default(), 0);
+    let (mut runs, mut cursors, mut total) = (Vec::new(), Cursors::default(), 0);
+    // PERF: two buffers take turns, and a run copies its rows out of one.
+    let (mut last, mut spare): (Option<Draft>, Option<Rows>) = (None, None);
     loop {
-        let start = drafts.last().map_or_else(|| Bytes::copy_from_slice(lower), |last| last.upper.clone());
-        let mut draft = Draft { lower: start, ..Draft::default() };
+        let start = last.as_ref().map_or_else(|| Bytes::copy_from_slice(lower), |last| last.upper.clone());
+        let rows = spare.take().map_or_else(|| Rows::with_capacity(limits.run_bytes), Rows::cleared);
+        let mut draft = Draft { lower: start, rows, ..Draft::default() };
         let end = draft.fill(view, kind, &mut cursors, upper, limits.run_bytes).unwrap_or_else(|_| {
             draft.is_excluded = true;
             None
@@ -59,15 +62,22 @@ pub fn load(view: &impl ReadView, kind: RunKind, range: (&[u8], &[u8]), limits: 
             total >= limits.bytes_max || (total >= limits.bytes_min && !keys::ends_before(end, limits.until))
         });
         draft.upper = end.map_or_else(|| Bytes::copy_from_slice(upper), Bytes::from);
-        match drafts.last_mut() {
+        match &mut last {
             // Otherwise each insertion into a full run would leave a run of one row.
             Some(last) if draft.work < limits.run_bytes / 2 && !last.is_excluded && !draft.is_excluded => {
-                last.append(&draft)
+                last.append(&draft);
+                spare = Some(draft.rows);
             }
-            _ => drafts.push(draft),
+            _ => {
+                if let Some(full) = last.replace(draft) {
+                    runs.push(full.to_run(now));
+                    spare = Some(full.rows);
+                }
+            }
         }
         if is_done {
-            return drafts.into_iter().map(|draft| draft.finish(now)).collect();
+            runs.extend(last.map(|last| last.to_run(now)));
+            return runs;
         }
     }
 }
@@ -216,8 +226,9 @@ impl Draft {
         (self.upper, self.valid_from) = (next.upper.clone(), self.valid_from.max(next.valid_from));
     }
 
-    fn finish(self, now: u32) -> Run {
-        Run::new((self.lower, self.upper), (!self.is_excluded).then_some(self.rows), self.valid_from, now)
+    fn to_run(&self, now: u32) -> Run {
+        let rows = (!self.is_excluded).then_some(&self.rows);
+        Run::new((self.lower.clone(), self.upper.clone()), rows, self.valid_from, now)
     }
 }
 

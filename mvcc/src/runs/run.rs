@@ -28,11 +28,9 @@ pub struct Run {
 }
 
 impl Run {
-    pub(crate) fn new((lower, upper): (Bytes, Bytes), mut rows: Option<Rows>, valid_from: TimeStamp, now: u32) -> Run {
-        if let Some(Rows { data, ends }) = &mut rows {
-            // Copies, because an allocator may leave a shrunken buffer at its old size.
-            (*data, *ends) = (data.clone(), ends.clone());
-        }
+    pub(crate) fn new((lower, upper): (Bytes, Bytes), rows: Option<&Rows>, valid_from: TimeStamp, now: u32) -> Run {
+        // A copy has no spare capacity.
+        let rows = rows.cloned();
         Run { lower, upper, rows, valid_from, loaded_at: now, read_at: AtomicU32::new(0) }
     }
 
@@ -84,7 +82,7 @@ impl Run {
 }
 
 /// Pairs in ascending order, in one buffer.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Rows {
     data: Vec<u8>,
     /// The offsets at which each row's key and value end.
@@ -92,6 +90,17 @@ pub(crate) struct Rows {
 }
 
 impl Rows {
+    /// Creates a buffer for about `bytes` of pairs, of which the last may exceed that.
+    pub(crate) fn with_capacity(bytes: usize) -> Rows {
+        Rows { data: Vec::with_capacity(bytes + bytes / 2), ends: Vec::new() }
+    }
+
+    pub(crate) fn cleared(mut self) -> Rows {
+        self.data.clear();
+        self.ends.clear();
+        self
+    }
+
     pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) {
         let ends = [key, value].map(|part| {
             self.data.extend_from_slice(part);
