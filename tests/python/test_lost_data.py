@@ -11,9 +11,10 @@ from client.cluster import Cluster
 from client.ctl import Ctl
 from client.patience import wait_for
 from client.process import stopped
-from client.protos import kv
+from client.protos import kv, sst
 from client.replicas import settle
 from client.servers import Server, start_pd
+from test_import import LARGE, VALUE, ingest, new_file, pairs, stage
 from test_lost_files import Refused, ready, replace
 from test_migration import put
 from test_start_scripts import free_addresses
@@ -247,3 +248,23 @@ def test_an_engine_from_before_a_migration_is_refused(launch, has_marks):
     node.start()
     for key in (b"a", b"z"):
         wait_until_replica_has(cluster, node, key, b"kept")
+
+
+def test_an_engine_from_before_an_import_and_a_split_is_refused(launch):
+    cluster, (_, node, _) = launch(3)
+    put_back, before = node.copy("shard-000/engine"), node.ident()
+    client = cluster.client(b"")
+    meta = new_file(client)
+    stage(cluster.stores, meta, sst.RawWriteBatch(pairs=pairs(b"a", LARGE)))
+    assert ingest(client, meta).result() == sst.IngestResponse()
+    cluster.split(b"m", b"m")
+    for key in (b"a", b"z"):
+        put(cluster, {key: b"later"})
+    for key, value in {b"a0000": VALUE, b"a": b"later", b"z": b"later"}.items():
+        wait_until_replica_has(cluster, node, key, value)
+    node.server.kill()
+    put_back()
+    # As after a crash that came before the marks were saved.
+    (node.data / "node.json").write_text(json.dumps(before))
+    with pytest.raises(Refused, match="engine is an older copy"):
+        node.start()

@@ -20,7 +20,7 @@ use raftstore::eraftpb::{Entry, HardState};
 
 use crate::apply::{
     Outcome, RaftCfContents, apply_conf_change, apply_entry, apply_flashback, apply_merge, apply_merge_state,
-    apply_split, is_split_or_merge, load, load_copy_stamp, removes_self,
+    apply_split, committed_import, is_split_or_merge, load, load_copy_stamp, removes_self,
 };
 use crate::driver::overtake::skip_unlogged;
 use crate::peer::{PeerMeta, erase_range, meta_from_record, range_of};
@@ -431,7 +431,7 @@ impl Replay<'_> {
         index: u64,
         split: Option<(u64, &SplitRecord)>,
     ) -> Result<(), OpenError> {
-        let replayed = self.replayed;
+        let (replayed, accepts_older_engine) = (self.replayed, self.accepts_older_engine());
         while let Some(peer) = self.peers.get_mut(&region) {
             // The removal of this peer is left to Raft. Recognizing it needs all earlier conf changes applied.
             let is_removal = |entry: &Entry| removes_self(&peer.meta, entry);
@@ -446,6 +446,10 @@ impl Replay<'_> {
                 return Err(self.inconsistent(&format!("entry before {index} of region {region} is missing")));
             };
             let meta = &mut peer.meta;
+            // The engine is flushed between an import and the next entry, since the import's files are gone then.
+            if !accepts_older_engine && committed_import(meta, &entry).is_some() {
+                return Err(older_engine(self.shard, &format!("an import into region {region}")));
+            }
             let effect = apply_entry(meta, &entry, &mut self.batch);
             self.replayed += 1;
             match effect.outcome {
