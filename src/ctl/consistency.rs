@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use proto::{metapb, pdpb};
 use serde_json::{Value, json};
 
@@ -169,6 +169,7 @@ async fn hashes(
         addresses.push((store.id, store.status_address.clone()));
     }
     'restart: loop {
+        ensure!(executor::now() <= deadline, "timed out, because a replica kept passing the entry without hashing");
         let index = start_check(&addresses, region.id, safe_point, tls).await?;
         let mut found = Vec::new();
         for (store, address) in &addresses {

@@ -243,6 +243,7 @@ async fn show(request: &PdRequest, cluster: &Cluster, console: &Console) -> Resu
     ensure!(request.format != Format::Region || response["id"].as_u64() > Some(0), "region not found");
     console.result(&response, &output::render(request.format, &response))?;
     notes::explain(request, &response, cluster).await;
+    ensure!(!rules::cannot_be_met(request, &response), "some regions cannot meet their rules");
     Ok(())
 }
 

@@ -19,7 +19,7 @@ pub(super) async fn explain(request: &PdRequest, response: &Value, cluster: &Clu
             Err(error) => note(&format!("failed to check for pauses and evictions: {error}")),
         }
     }
-    if request.path.starts_with("/regions/replicated") && response == "PENDING" {
+    if super::rules::cannot_be_met(request, response) {
         note("a rule cannot be met: no connected store with free space suits it, or its leader's store is unavailable");
         // The command has its result even if this request fails.
         for item in cluster.all_stores().await.unwrap_or_default() {

@@ -34,7 +34,7 @@ pub(super) enum RuleCommand {
     },
     /// Delete a rule, or without an ID a group and all its rules.
     Delete { group: String, id: Option<String> },
-    /// Show whether all regions meet their rules: REPLICATED, INPROGRESS, or PENDING if some cannot.
+    /// Show whether all regions meet their rules: REPLICATED, INPROGRESS, or PENDING, with exit status 1, if some cannot.
     Status,
 }
 
@@ -54,6 +54,11 @@ impl RuleCommand {
             RuleCommand::Status => get("/regions/replicated?startKey=&endKey=", Format::Message),
         })
     }
+}
+
+/// Returns whether `response` is that of `rule status`, and names a fault.
+pub(super) fn cannot_be_met(request: &PdRequest, response: &Value) -> bool {
+    request.path.starts_with("/regions/replicated") && response == "PENDING"
 }
 
 /// Checks the text of a rule file, because the stock PD skips unknown fields, and no PD knows the file's lines.

@@ -138,11 +138,11 @@ def test_the_rule_that_blocks_a_drain_is_named(start, tmp_path):
         bundle = {"group_id": "fast", "group_index": 1, "group_override": True, "rules": [rule]}
         (tmp_path / "rules.json").write_text(json.dumps(bundle))
         ctl("rule", "set", str(tmp_path / "rules.json"))
-        wait_for("the rule to be met", lambda: ctl("rule", "status") == "REPLICATED\n")
+        wait_for("the rule to be met", lambda: ctl.run("rule", "status").stdout == "REPLICATED\n")
         ctl("store", "delete", store)
         wait_for("the rule in the health report", lambda: "fast/ssd" in ctl.run("health").stdout)
         done = ctl.run("rule", "status")
-        assert done.stdout == "PENDING\n" and "fast/ssd" in done.stderr
+        assert (done.returncode, done.stdout) == (1, "PENDING\n") and "fast/ssd" in done.stderr
 
 
 def test_the_pd_flag_overrides_the_environment_in_any_position(cluster, ctl, monkeypatch):
