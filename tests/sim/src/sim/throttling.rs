@@ -21,6 +21,7 @@ use crate::client::{CallResult, Client};
 
 /// The Raft messages per second that an idle region may cause.
 const IDLE_MESSAGES_MAX: u64 = 2;
+const CUTS_MAX: u32 = 3;
 /// A leader transfer or a conf change may interrupt a repair.
 const WASTED_SNAPSHOTS_MAX: u64 = 2;
 
@@ -31,6 +32,11 @@ impl Cluster {
 
     /// Waits for a period with few messages and no snapshot. It is longer than the pause between two campaigns.
     pub(super) fn wait_until_quiet(&self, limit: Duration) {
+        self.wait_until_quiet_or(limit, || false);
+    }
+
+    /// Like [`wait_until_quiet`](Self::wait_until_quiet), but returns false once the cluster turns out to `have_work`.
+    fn wait_until_quiet_or(&self, limit: Duration, have_work: impl Fn() -> bool) -> bool {
         // A node that is starting has no metrics.
         self.run_until_ok(limit, |_| Ok(()));
         let config = &self.nodes[0].config.shard;
@@ -42,7 +48,9 @@ impl Cluster {
             let (after, regions) = (counts(), self.region_starts().len() as u64);
             let [messages, snapshots] = [0, 1].map(|at| after[at].saturating_sub(before[at]));
             if messages <= IDLE_MESSAGES_MAX * regions * period.as_secs() && snapshots == 0 {
-                return;
+                return true;
+            } else if have_work() {
+                return false;
             }
             assert!(
                 self.sim.now() < deadline,
@@ -51,11 +59,21 @@ impl Cluster {
         }
     }
 
+    /// A region that is split meanwhile is not idle: its leader keeps trying to create the replica that has missed the
+    /// split. The link then heals, and is cut again.
     pub(super) fn cut_link_while_idle(&self, first: usize, second: usize, limit: Duration) {
-        self.sim.partition(self.nodes[first].sim, self.nodes[second].sim);
-        self.run_for(SETTLE);
-        self.wait_until_quiet(limit);
-        self.sim.heal_all();
+        for _ in 0..CUTS_MAX {
+            let starts = self.region_starts();
+            self.sim.partition(self.nodes[first].sim, self.nodes[second].sim);
+            self.run_for(SETTLE);
+            let is_quiet = self.wait_until_quiet_or(limit, || !self.region_starts().is_subset(&starts));
+            self.sim.heal_all();
+            if is_quiet {
+                return;
+            }
+            self.wait_until_quiet(limit);
+        }
+        panic!("idle regions were split during each of {CUTS_MAX} cuts");
     }
 
     /// Makes all of a node's background work wait for `backlog`, as if other jobs had queued for its disk budget.

@@ -258,7 +258,19 @@ impl Operator {
         };
         match commands.repeat(("verify", roles), compare).await {
             (compared, None) if compared.differing == 0 => Ok(()),
-            (compared, key) => Err(format!("the sites {roles:?} differ at {key:?}; verify says {compared:?}")),
+            (compared, key) => {
+                self.wait_for_gaps(roles[0]).await;
+                Err(format!("the sites {roles:?} differ at {key:?}; verify says {compared:?}"))
+            }
+        }
+    }
+
+    /// The frontier passes a change of which no client was told. It is reconciled only once its gap counts as closed.
+    async fn wait_for_gaps(&self, primary: usize) {
+        let side = self.commands.connect(primary).await;
+        while !side.pd.mirror_record_and_gaps().await.is_ok_and(|(_, gaps)| gaps.iter().all(|gap| gap.closed_at > 0)) {
+            self.commands.last_words.replace("a gap stays open".into());
+            executor::sleep(PAUSE).await;
         }
     }
 

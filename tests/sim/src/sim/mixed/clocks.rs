@@ -29,9 +29,16 @@ impl Cluster {
     }
 
     /// Makes the wall clock of a node or of PD's leader wrong by more than the longest TTL.
-    pub(super) fn set_wrong_clock(&mut self, prng: &mut Prng) -> WrongClock {
+    ///
+    /// PD knows a node's clock from its last heartbeat, so three wrong ones in quick succession would be a majority. Only
+    /// two machines are ever `unreliable`.
+    pub(super) fn set_wrong_clock(&mut self, prng: &mut Prng, unreliable: &mut Vec<SimNode>) -> WrongClock {
         let node = self.nodes[prng.below(self.nodes.len() as u64) as usize].sim;
         let machine = if prng.one_in(3) { self.pd[self.pd_leader()].sim } else { node };
+        if unreliable.len() < 2 && !unreliable.contains(&machine) {
+            unreliable.push(machine);
+        }
+        let machine = if unreliable.contains(&machine) { machine } else { unreliable[0] };
         let nanos = prng.range(15, 40).cast_signed() * DAY.as_nanos() as i64;
         let nanos = if prng.one_in(3) { -nanos } else { nanos };
         tracing::info!(time = ?self.sim.now(), ?machine, nanos, "a wall clock goes wrong");

@@ -68,9 +68,13 @@ impl Cluster {
         if let Some(good) = good {
             self.expect_leader_with(good);
             let is_copy = |(store, version): &(u64, Version)| version != good && before.get(store) != Some(version);
-            let peers = self.region_of(&canary()).peers;
-            let mut copies = self.canary_versions().into_iter().filter(is_copy);
-            assert!(!copies.any(|(store, _)| peers.iter().any(|peer| peer.store_id == store)), "the damage was copied");
+            // A replica looks empty for a moment while it installs a snapshot.
+            self.run_until_ok(LIMIT, |_| {
+                let peers = self.region_of(&canary()).peers;
+                let mut copies = self.canary_versions().into_iter().filter(is_copy);
+                let copy = copies.find(|(store, _)| peers.iter().any(|peer| peer.store_id == *store));
+                copy.map_or(Ok(()), |copy| Err(format!("the damage was copied: {copy:?}")))
+            });
         }
         for _ in 0..COMMANDS_MAX {
             let Some(found) = self.differences().pop() else { break };

@@ -19,6 +19,7 @@ impl Cluster {
         }
         let mut level = self.first_level();
         let mut clocks = base::Prng::new(base::hash::fold(self.seed, 0xC10C));
+        let mut unreliable = Vec::new();
         for (round, fault) in rounds.iter().enumerate() {
             self.advance_upgrade(&mut level);
             if self.plan.has(Feature::WideArea) {
@@ -27,7 +28,8 @@ impl Cluster {
             if self.plan.has(Feature::PausedMachines) && clocks.one_in(2) {
                 self.pause_machine(&mut clocks);
             }
-            let wrong_clock = self.plan.has(Feature::WrongClocks).then(|| self.set_wrong_clock(&mut clocks));
+            let wrong_clock =
+                self.plan.has(Feature::WrongClocks).then(|| self.set_wrong_clock(&mut clocks, &mut unreliable));
             self.wait_ms(500, 2000);
             mirror.iter_mut().for_each(|mirror| mirror.inject(self));
             let stray = self.start_stray(round);
