@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 const ID_MARGIN: u64 = 100_000_000;
 /// The same margin for keyspace ids, of which there are only 2^24.
 const KEYSPACE_ID_MARGIN: u64 = 1000;
-/// Covers two [`Watermarks::TIMESTAMP_STEP_MS`], one unsaved and one unannounced, and the skew between clocks.
-const TIMESTAMP_MARGIN_MS: u64 = 60_000;
 /// The year 2248. PD stores times in nanoseconds, which must fit in 64 bits.
 const MILLIS_MAX: u64 = 1 << 43;
 
@@ -26,7 +24,7 @@ pub struct Watermarks {
     pub keyspace_id: u64,
     /// The bound of the physical part of timestamps; 0 if it is unknown.
     pub timestamp_ms: u64,
-    /// The observer's wall clock when it first saw `timestamp_ms`.
+    /// The time, as the observer knew it, when it first saw `timestamp_ms`.
     pub observed_at_ms: u64,
     /// The cluster's txn safe point.
     pub txn_safe_point: u64,
@@ -53,6 +51,8 @@ impl Watermarks {
     pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
     /// A store saves its watermarks when the timestamp has advanced this far, and PD announces a longer jump.
     pub const TIMESTAMP_STEP_MS: u64 = 20_000;
+    /// Covers two of those steps, one unsaved and one unannounced, and the skew between clocks.
+    pub const TIMESTAMP_MARGIN_MS: u64 = 60_000;
 
     /// Returns the maximum of each value.
     pub fn join(self, other: Watermarks) -> Watermarks {
@@ -88,7 +88,7 @@ impl Watermarks {
         Watermarks {
             id: self.id.saturating_add(ID_MARGIN),
             keyspace_id: self.keyspace_id.saturating_add(KEYSPACE_ID_MARGIN),
-            timestamp_ms: self.timestamp_ms.saturating_add(TIMESTAMP_MARGIN_MS),
+            timestamp_ms: self.timestamp_ms.saturating_add(Self::TIMESTAMP_MARGIN_MS),
             ..self
         }
     }

@@ -168,6 +168,8 @@ impl Findings {
         }
         let aged = surveys.iter().map(|survey| survey.watermarks.aged(now_ms));
         let floors = aged.fold(Watermarks::default(), Watermarks::join).at_least(now_ms).with_margins();
+        // PD compares this clock with its own.
+        let floors = Watermarks { observed_at_ms: now_ms, ..floors };
         ensure!(floors.is_in_range(), "a store holds an id or a timestamp that is out of range: {floors:?}");
         let examined: BTreeSet<u64> = surveys.iter().map(|survey| survey.store_id).collect();
         let named = surveys.iter().flat_map(|survey| survey.stores.iter().copied());

@@ -1,5 +1,7 @@
 """A node and a PD, of which one has a wrong wall clock."""
 
+import shutil
+import subprocess
 import time
 from contextlib import ExitStack, closing, contextmanager
 
@@ -7,9 +9,10 @@ import grpc
 import pytest
 from client.clock import Clock
 from client.cluster import Cluster
+from client.ctl import Ctl
 from client.patience import wait_for
-from client.protos import kv, pdpb
-from client.servers import Server
+from client.protos import kv, metapb, pdpb
+from client.servers import Server, start_pd
 
 DAY = 86_400
 CONFIG = """
@@ -20,10 +23,10 @@ storage.ttl-check-poll-interval = "1s"
 
 
 @contextmanager
-def running(root, pd_clock, node_clock):
+def running(root, pd_clock, node_clock, *pd_flags):
     (root / "node.toml").write_text(CONFIG)
     with ExitStack() as stack:
-        flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}"]
+        flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}", *pd_flags]
         pd = Server(stack, root / "pd.log", "pd", *flags, program=pd_clock.program).ready()
         flags = ["--addr=127.0.0.1:0", "--status-addr=127.0.0.1:0", "--cores=1", "--no-pin", "--idle-spin-us=0"]
         flags += [f"--pd={pd['address']}", f"--data-dir={root / 'node'}", f"--config={root / 'node.toml'}"]
@@ -104,6 +107,63 @@ def test_pd_alone_after_a_downtime_issues_no_timestamp_and_shortens_no_safe_poin
         points = cluster.http("gc/safepoint")["service_gc_safe_points"]
         [report] = (point for point in points if point["service_id"] == "report")
         assert report["expired_at"] > (cluster.timestamps(1) >> 18) // 1000
+
+
+def test_a_new_node_releases_no_timestamp_after_a_downtime(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()):
+        pass
+    for clock in clocks.values():
+        clock.set(2 * DAY)
+    with ExitStack() as stack:
+        flags = ["--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'pd'}"]
+        pd = Server(stack, tmp_path / "pd.log", "pd", *flags, program=clocks["pd"].program).ready()
+        alone = stack.enter_context(closing(Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": []})))
+        store = metapb.Store(id=1000, address="127.0.0.1:1", version="8.5.0")
+        for _ in range(2):
+            assert not alone.pd.PutStore(pdpb.PutStoreRequest(header=alone.header, store=store), 60).header.error.type
+        with pytest.raises(grpc.RpcError, match="until a node reports"):
+            alone.timestamps(1)
+
+
+def test_a_node_that_resumes_with_its_old_time_ends_no_ttl_early(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"before", 9 * DAY)
+    clocks["pd"].set(2 * DAY)
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"during", DAY)
+    clocks["node"].set(2 * DAY)
+    with running(tmp_path, *clocks.values()) as cluster:
+        assert days_ahead(cluster) == 2 and has(cluster, b"before") and has(cluster, b"during")
+
+
+@pytest.mark.parametrize("wrong", ["pd", "node"])
+def test_a_forced_pd_follows_no_single_clock(tmp_path, clocks, wrong):
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"key", DAY)
+    clocks[wrong].set(2 * DAY)
+    with running(tmp_path, *clocks.values(), "--force-new-cluster") as cluster:
+        with pytest.raises(grpc.RpcError, match="whose clock agrees"):
+            cluster.timestamps(1)
+        clocks[wrong].set(0)
+        assert has(cluster, b"key") and days_ahead(cluster) == 0
+
+
+def test_a_rebuilt_pd_follows_no_single_clock(tmp_path, clocks):
+    clocks["node"].set(-2 * DAY)
+    with running(tmp_path, *clocks.values()) as cluster:
+        put(cluster, b"key", DAY)
+        wait_for("the watermarks", (tmp_path / "node" / "pd-watermarks.json").exists)
+    shutil.rmtree(tmp_path / "pd")
+    with ExitStack() as stack:
+        address = start_pd(stack, tmp_path).ready()["address"]
+        recover = ["recover-pd", "--data-dir", str(tmp_path / "node"), "--apply"]
+        command = [*Clock(tmp_path, "ctl", 2 * DAY).program, "ctl", f"--pd={address}", *recover]
+        refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert refused.returncode == 1 and "s ahead of PD's" in refused.stderr
+        Ctl(address)(*recover)
+    clocks["node"].set(0)
+    with running(tmp_path, *clocks.values()) as cluster:
+        assert has(cluster, b"key") and days_ahead(cluster) == 0
 
 
 def test_a_ttl_lasts_at_least_as_long_as_it_says(tmp_path, clocks):

@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use proto::corepb::{ClockClient, WallClockRequest};
 use proto::pdpb::{TsoRequest, TsoResponse};
-use proto::rpc::{CallContext, Inbound, Outbound, Status};
+use proto::rpc::{CallContext, Code, Inbound, Outbound, Status};
 
 use crate::client::{ATTEMPTS_MAX, BACKOFF_MIN, Inner, back_off, check_header};
 use crate::members::Route;
@@ -99,6 +100,17 @@ impl PdClient {
     /// client takes one observer.
     pub fn observe_timestamps(&self, observe: impl Fn(u64, Duration) + 'static) {
         assert!(self.0.tso.observer.set(Box::new(observe)).is_ok(), "the client has an observer already");
+    }
+
+    /// Reads the leader's wall clock in milliseconds, or `None` if this PD does not show it. The call is not retried.
+    pub async fn wall_clock(&self) -> Result<Option<u64>, PdClientError> {
+        let stub = ClockClient::new(self.0.members.route().await?.channel.clone());
+        match stub.wall_clock(self.0.call_context(), &WallClockRequest { header: self.0.header() }).await {
+            Ok(response) => Ok(Some(response.unix_ms)),
+            // With authorization, a PD refuses the calls that it does not know.
+            Err(status) if matches!(status.code, Code::Unimplemented | Code::PermissionDenied) => Ok(None),
+            Err(status) => Err(status.into()),
+        }
     }
 }
 

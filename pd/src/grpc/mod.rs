@@ -4,6 +4,7 @@
 //! durable state. A handler that responds from memory checks the lease when it reads that, and a stream for each
 //! message.
 
+mod clock;
 mod cores;
 mod disconnected_peers;
 mod etcd;
@@ -38,7 +39,7 @@ use proto::keyspacepb::KeyspaceService;
 use proto::meta_storagepb::MetaStorageService;
 use proto::resource_manager::{RESOURCE_MANAGER_METHODS, RESOURCE_MANAGER_NAME, ResourceManagerService};
 use proto::rpc::{Service, Shape};
-use proto::{etcdserverpb, keyspacepb, meta_storagepb, pdpb};
+use proto::{corepb, etcdserverpb, keyspacepb, meta_storagepb, pdpb};
 use std::rc::Rc;
 
 /// Creates the leader's services.
@@ -52,6 +53,7 @@ pub(crate) fn services(leader_state: &Rc<LeaderState>) -> Vec<Rc<dyn Service>> {
         Rc::new(KeyspaceService::new(Rc::new(keyspace::KeyspaceHandler(Rc::clone(leader_state))))),
         Rc::new(MetaStorageService::new(Rc::new(meta_storage::MetaStorageHandler(Rc::clone(leader_state))))),
         Rc::new(CoreSchedulerService::new(Rc::new(cores::CoreHandler(Rc::clone(leader_state))))),
+        Rc::new(corepb::ClockService::new(Rc::new(clock::ClockHandler(Rc::clone(leader_state))))),
         Rc::new(KvService::new(Rc::clone(&etcd))),
         Rc::new(LeaseService::new(etcd)),
     ]
@@ -65,6 +67,7 @@ pub(crate) const SERVICES: &[(&str, &[(&str, Shape)])] = &[
     (keyspacepb::KEYSPACE_NAME, keyspacepb::KEYSPACE_METHODS),
     (meta_storagepb::META_STORAGE_NAME, meta_storagepb::META_STORAGE_METHODS),
     (CORE_SCHEDULER_NAME, CORE_SCHEDULER_METHODS),
+    (corepb::CLOCK_NAME, corepb::CLOCK_METHODS),
     (etcdserverpb::KV_NAME, etcdserverpb::KV_METHODS),
     (etcdserverpb::LEASE_NAME, etcdserverpb::LEASE_METHODS),
     (etcdserverpb::WATCH_NAME, etcdserverpb::WATCH_METHODS),

@@ -12,22 +12,11 @@ use super::{disconnected_peers, gc_state, pd_gc, pd_operators, pd_regions, pd_sc
 use crate::leader::LeaderState;
 use crate::leader::recovery::learn_from_store;
 use pd_core::state::{Marker, STORE_START, StoreStart};
-use proto::metapb::StoreState;
 use proto::pdpb::*;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 use std::rc::Rc;
 
 pub(super) struct PdHandler(pub(super) Rc<LeaderState>);
-
-impl PdHandler {
-    /// Gives a registered store its vote on the time.
-    fn record_clock(&self, store: Option<u64>, cx: &CallContext) {
-        let store = store.and_then(|id| self.0.peek().store(id));
-        if let Some(store) = store.filter(|store| store.state() != StoreState::Tombstone) {
-            self.0.clock.record_store(&self.0.peek(), store.id, cx);
-        }
-    }
-}
 
 /// Defines methods that check the request header and then call the function of the same name.
 macro_rules! methods {
@@ -76,8 +65,7 @@ impl Pd for PdHandler {
         if let Some(header) = self.0.not_bootstrapped_header() {
             return Ok(PutStoreResponse { header: Some(header), ..PutStoreResponse::default() });
         }
-        self.record_clock(request.store.as_ref().map(|store| store.id), &cx);
-        learn_from_store(&self.0, &cx, false).await?;
+        learn_from_store(&self.0, &cx, request.store.as_ref().map_or(0, |store| store.id), false).await?;
         put_store(&self.0, request, cx.metadata.get_str(STORE_START).and_then(StoreStart::parse)).await
     }
 
@@ -90,8 +78,8 @@ impl Pd for PdHandler {
         if let Some(header) = self.0.not_bootstrapped_header() {
             return Ok(StoreHeartbeatResponse { header: Some(header), ..StoreHeartbeatResponse::default() });
         }
-        self.record_clock(request.stats.as_ref().map(|stats| stats.store_id), &cx);
-        learn_from_store(&self.0, &cx, request.stats.as_ref().is_some_and(|stats| stats.region_count > 0)).await?;
+        let (store, regions) = request.stats.as_ref().map_or((0, 0), |stats| (stats.store_id, stats.region_count));
+        learn_from_store(&self.0, &cx, store, regions > 0).await?;
         store_heartbeat(&self.0, request).await
     }
 

@@ -73,7 +73,7 @@ pub(super) async fn run_pd_recover(
             None
         }
         PdRecover::NewCluster { cluster_id, id } => {
-            let floors = Watermarks { id, ..Watermarks::default().at_least(now.millis()).with_margins() };
+            let floors = Watermarks { id, ..Watermarks::default().with_margins() };
             Some(recover(leader_state, &Recovery { cluster_id, floors, keyspaces: BTreeMap::new() }, false).await?)
         }
         PdRecover::OldMember { .. } if !is_bootstrapped => None,

@@ -69,6 +69,12 @@ impl ClockVotes {
         self.is_unconfirmed(own) && 2 * behind <= self.votes.len() + 1
     }
 
+    /// Returns whether the leader's `own` clock or that of another store agrees with the clock of `store`.
+    pub(super) fn is_seconded(&self, store: u64, offset: i64, own: i64) -> bool {
+        let others = self.votes.iter().filter(|(id, _)| **id != store).filter_map(|(_, (_, offset))| *offset);
+        others.chain([own]).any(|other| other.abs_diff(offset) <= TOLERANCE.unsigned_abs())
+    }
+
     /// Stops counting the silent stores that `is_gone` names, so that they do not prevent a majority.
     pub(super) fn forget(&mut self, is_gone: impl Fn(u64) -> bool) {
         self.votes.retain(|store, (_, offset)| offset.is_some() || !is_gone(*store));

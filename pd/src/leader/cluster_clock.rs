@@ -7,9 +7,8 @@ use crate::clock::{SteadyClock, Step, lease_now};
 use crate::metrics::{PdMetrics, add};
 use base::{Instant, UnixTime};
 use pd_core::state::State;
-use proto::Watermarks;
 use proto::metapb::StoreState;
-use proto::rpc::{CallContext, Status};
+use proto::rpc::Status;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,10 +24,11 @@ pub(crate) struct ClusterClock {
     clock: RefCell<SteadyClock>,
     votes: RefCell<ClockVotes>,
     started: Instant,
+    started_wall: UnixTime,
     /// Whether the start of the term is over.
     is_settled: Cell<bool>,
-    /// Whether a store will report before it needs a timestamp, but none has yet. TiKV asks for one first.
-    expects_report: Cell<bool>,
+    /// After a downtime, the stores that may know of later timestamps than PD's data, until one of them has reported.
+    witnesses: RefCell<Vec<u64>>,
     /// An injected bug.
     trusts_own_clock: bool,
     metrics: Rc<PdMetrics>,
@@ -41,8 +41,14 @@ impl ClusterClock {
         let mut stores = state.stores();
         stores.retain(|store| store.state() != StoreState::Tombstone);
         // A new cluster has no other clock to ask.
-        let start = if stores.is_empty() || bound.0 == 0 { bound.max(wall) } else { bound };
+        let is_new = state.incarnation() == 0 && (stores.is_empty() || bound.0 == 0);
+        let start = if is_new { bound.max(wall) } else { bound };
         let votes = ClockVotes::new(offset_of(start, now), stores.iter().map(|store| store.id), now);
+        // TiKV needs a timestamp before it reports.
+        if !votes.awaits_stores(offset_of(wall, now)) || stores.iter().any(|store| proto::Release::of(store).is_tikv())
+        {
+            stores.clear();
+        }
         let clock = SteadyClock::new(start, now, wall);
         if clock.offset() >= OFFSET_WARN_THRESHOLD {
             tracing::warn!(
@@ -51,29 +57,46 @@ impl ClusterClock {
             );
         }
         let (clock, votes) = (RefCell::new(clock), RefCell::new(votes));
-        let expects_report = Cell::new(!stores.iter().any(|store| proto::Release::of(store).is_tikv()));
         ClusterClock {
             clock,
             votes,
             started: now,
+            started_wall: wall,
             is_settled: Cell::new(false),
-            expects_report,
+            witnesses: RefCell::new(stores.iter().map(|store| store.id).collect()),
             trusts_own_clock,
             metrics,
         }
     }
 
-    /// Records the wall clock in the metadata of a store's request. A store that reports none agrees with the leader.
-    pub(crate) fn record_store(&self, state: &State, store: u64, cx: &CallContext) {
-        self.expects_report.set(false);
-        self.votes.borrow_mut().forget(|id| state.store(id).is_none_or(|store| store.state() != StoreState::Up));
-        let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
+    /// Gives a registered store's wall clock, which shows `theirs`, its vote.
+    pub(super) fn record_store(&self, state: &State, store: u64, theirs: UnixTime) {
+        self.votes.borrow_mut().forget(|id| is_gone(state, id));
         let (now, wall) = (lease_now(), executor::unix_time());
-        let theirs = reported.map_or(wall, |(_, millis): (Watermarks, u64)| from_millis(millis));
         if self.votes.borrow_mut().record(store, offset_of(theirs, now), offset_of(wall, now), now) {
             let ahead_seconds = theirs.seconds().cast_signed() - wall.seconds().cast_signed();
             tracing::warn!(store, ahead_seconds, "a store's wall clock differs from PD's; check time synchronization");
         }
+    }
+
+    /// Returns whether another clock agrees with that of `store`, which shows `theirs`.
+    pub(super) fn is_seconded(&self, store: u64, theirs: UnixTime) -> bool {
+        let now = lease_now();
+        self.votes.borrow().is_seconded(store, offset_of(theirs, now), offset_of(executor::unix_time(), now))
+    }
+
+    /// Notes that PD's counters are above the watermarks of `store`. Those of a new store prove nothing.
+    pub(super) fn on_reported(&self, state: &State, store: u64, has_regions: bool) {
+        let mut witnesses = self.witnesses.borrow_mut();
+        if has_regions || witnesses.contains(&store) || witnesses.iter().all(|id| is_gone(state, *id)) {
+            witnesses.clear();
+        }
+    }
+
+    /// Returns the wall clock without the steps forward that it has taken in this term.
+    pub(crate) fn wall_without_steps(&self) -> UnixTime {
+        let elapsed = lease_now().0.saturating_sub(self.started.0);
+        executor::unix_time().min(UnixTime(self.started_wall.0.saturating_add(elapsed)))
     }
 
     /// Waits a moment at the start of a term, if the stores have yet to confirm a downtime. The timestamps from before
@@ -85,9 +108,10 @@ impl ClusterClock {
         while !self.is_settled.get() {
             let now = lease_now();
             let awaits_stores = self.votes.borrow().awaits_stores(offset_of(executor::unix_time(), now));
-            if awaits_stores && now.since(self.started) < CONFIRMATION_WAIT {
+            let awaits_witness = !self.witnesses.borrow().is_empty();
+            if (awaits_stores || awaits_witness) && now.since(self.started) < CONFIRMATION_WAIT {
                 executor::sleep(CONFIRMATION_POLL_INTERVAL).await;
-            } else if awaits_stores && self.expects_report.get() {
+            } else if awaits_witness {
                 return Err(Status::unavailable("after a downtime, PD issues no timestamps until a node reports"));
             } else {
                 self.is_settled.set(true);
@@ -140,10 +164,14 @@ impl ClusterClock {
     }
 }
 
+fn is_gone(state: &State, store: u64) -> bool {
+    state.store(store).is_none_or(|store| store.state() != StoreState::Up)
+}
+
 fn offset_of(time: UnixTime, now: Instant) -> i64 {
     i64::try_from(time.0).unwrap_or(i64::MAX).saturating_sub_unsigned(now.0)
 }
 
-fn from_millis(millis: u64) -> UnixTime {
+pub(super) fn from_millis(millis: u64) -> UnixTime {
     UnixTime(millis.saturating_mul(1_000_000))
 }

@@ -1,10 +1,12 @@
 //! Recovery from the loss of PD's data: by request, and from what the stores report.
 
 use super::LeaderState;
+use super::cluster_clock::from_millis;
 use super::scheduling::ids_allocated;
 use super::tso::jump_to;
 use pd_core::schedule::Repair;
 use pd_core::state::{RECOVERY_BARRIER, RecoveryError, State};
+use proto::metapb::StoreState;
 use proto::rpc::{CallContext, Status};
 use proto::{Watermarks, metapb};
 use std::collections::BTreeMap;
@@ -14,7 +16,7 @@ use std::collections::BTreeMap;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Recovery {
     pub(crate) cluster_id: u64,
-    /// Includes the margins.
+    /// Includes the margins. `observed_at_ms` is the clock by which they were computed.
     pub(crate) floors: Watermarks,
     /// The ids of lost keyspaces, by name.
     #[serde(default)]
@@ -37,6 +39,10 @@ pub(crate) async fn recover(
     let settings = leader_state.scheduling.encode(&settings);
     let (now, max_peer_count) = (executor::unix_time(), leader_state.config.max_replicas);
     raise_counters(leader_state, |state| {
+        let ahead_ms = request.floors.observed_at_ms.saturating_sub(now.millis());
+        if ahead_ms > Watermarks::TIMESTAMP_MARGIN_MS {
+            return Err(RecoveryError::ClockAhead(ahead_ms / 1000));
+        }
         state.check_keyspaces_restorable(&request.keyspaces)?;
         if state.is_bootstrapped() && state.cluster_id().0 == request.cluster_id {
             state.amend_recovery(&request.floors, now)?;
@@ -71,30 +77,44 @@ pub fn recovery_notice(service: &str, expires_at: i64) -> Option<pd_client::Noti
     })
 }
 
-/// Raises the counters to the watermarks in the metadata of a store's request. If the store `has_regions`, it has
+/// Takes in the watermarks and the wall clock in the metadata of a store's request. If the store `has_regions`, it has
 /// known the cluster before, and timestamps are no longer withheld.
+///
+/// After a recovery, timestamps resume above the store's clock. That counts only if another clock agrees with it.
 pub(crate) async fn learn_from_store(
     leader_state: &LeaderState,
     cx: &CallContext,
+    store: u64,
     has_regions: bool,
 ) -> Result<(), Status> {
     let reported = cx.metadata.get_str(Watermarks::METADATA).and_then(|text| serde_json::from_str(text).ok());
-    let floors = reported.map(|(marks, now_ms)| floors_of(&leader_state.peek(), marks, now_ms)).unwrap_or_default();
-    let floors = Some(floors).filter(Watermarks::is_in_range).unwrap_or_default();
-    let seen = reported.map(|(marks, _)| marks).filter(Watermarks::is_in_range).unwrap_or_default();
-    let ends_wait = has_regions && leader_state.peek().is_awaiting_store();
-    if !ends_wait && !leader_state.peek().is_below(&floors) && !leader_state.peek().is_policy_behind(&seen) {
-        return Ok(());
+    // A store that reports no clock agrees with the leader.
+    let now_ms = reported.map_or(executor::unix_time().millis(), |(_, now_ms): (Watermarks, u64)| now_ms);
+    let clock = &leader_state.clock;
+    if leader_state.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {
+        clock.record_store(&leader_state.peek(), store, from_millis(now_ms));
     }
-    tracing::info!(?floors, "resuming above the watermarks of a store");
-    raise_counters(leader_state, |state| {
-        state.raise_to(&floors);
-        catch_up_policy(state, &seen);
-        if ends_wait {
-            state.stop_awaiting_store();
-        }
-    })
-    .await
+    let agreed_ms = clock.is_seconded(store, from_millis(now_ms)).then_some(now_ms);
+    let seen = reported.map(|(marks, _)| marks).filter(Watermarks::is_in_range);
+    let mut floors = seen.map(|marks| floors_of(&leader_state.peek(), marks, agreed_ms)).unwrap_or_default();
+    let ends_wait = has_regions && agreed_ms.is_some() && leader_state.peek().is_awaiting_store();
+    if ends_wait {
+        floors = floors.at_least(now_ms.saturating_add(Watermarks::TIMESTAMP_MARGIN_MS));
+    }
+    let (floors, seen) = (Some(floors).filter(Watermarks::is_in_range).unwrap_or_default(), seen.unwrap_or_default());
+    if ends_wait || leader_state.peek().is_below(&floors) || leader_state.peek().is_policy_behind(&seen) {
+        tracing::info!(?floors, "resuming above the watermarks of a store");
+        let raise = |state: &mut State| {
+            state.raise_to(&floors);
+            catch_up_policy(state, &seen);
+            if ends_wait {
+                state.stop_awaiting_store();
+            }
+        };
+        raise_counters(leader_state, raise).await?;
+    }
+    clock.on_reported(&leader_state.peek(), store, has_regions);
+    Ok(())
 }
 
 fn catch_up_policy(state: &mut State, seen: &Watermarks) {
@@ -141,10 +161,10 @@ pub(crate) async fn raise_counters<T>(
     Ok(result)
 }
 
-/// Returns the floors that follow from a store's watermarks, which it sent at `now_ms` by its own clock.
-fn floors_of(state: &State, marks: Watermarks, now_ms: u64) -> Watermarks {
+/// Returns the floors that follow from a store's watermarks, which it sent at `now_ms`, if that is known.
+fn floors_of(state: &State, marks: Watermarks, now_ms: Option<u64>) -> Watermarks {
     if marks.incarnation < state.incarnation() {
-        return marks.aged(now_ms).with_margins();
+        return now_ms.map_or(marks, |now_ms| marks.aged(now_ms)).with_margins();
     }
     // Clients may lower the txn safe point through its etcd key.
     Watermarks { incarnation: 0, txn_safe_point: 0, ..marks }

@@ -94,7 +94,9 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
         return Err(Status::unknown("tso count should be positive"));
     }
     if leader_state.tso.is_withheld.get() {
-        return Err(Status::unavailable("PD was recovered and issues no timestamps until a node with data reports"));
+        return Err(Status::unavailable(
+            "PD was recovered and issues no timestamps until a node with data reports, whose clock agrees with PD's or another node's",
+        ));
     }
     leader_state.clock.settle().await?;
     tick_if_due(leader_state, TICK);

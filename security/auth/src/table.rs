@@ -70,6 +70,7 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
         ("basalt.ImportPeer", "Confirm" | "Discard" | "GiveUp") => NODE,
         ("deadlock.Deadlock", "Detect" | "GetWaitForEntries") => NODE,
 
+        ("corepb.Clock", "WallClock") => NODE,
         ("corepb.CoreScheduler", "CoreHeartbeat") => NODE,
         ("memberpb.Members", "Change" | "Raft" | "Snapshot") => NODE,
         ("memberpb.Members", "Http") => Relay,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base::{Instant, TimeStamp};
 use executor::{Class, Task};
-use pd_client::PdClient;
+use pd_client::{PdClient, PdClientError};
 use shard::NodeResources;
 use shard::read::{ClockOffset, cluster_time, store_clocks};
 
@@ -15,11 +15,15 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a vote waits for a timestamp. A recovered PD issues none before a store's first heartbeat.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// PD's wall clock counts only if its timestamps are further behind. They follow a shorter step at once.
+const HELD_BACK_MS: u64 = 60_000;
 
 /// PD's clock, and the node's own at the same moment.
 #[derive(Clone, Copy)]
 struct Reading {
     pd: ClockOffset,
+    /// PD's wall clock, while its timestamps are held back after a downtime.
+    pd_wall: Option<ClockOffset>,
     own: ClockOffset,
     at: Instant,
 }
@@ -45,22 +49,30 @@ pub(crate) fn start(pd: PdClient, resources: Arc<NodeResources>) -> Task<()> {
 }
 
 impl Voter {
+    async fn read(&self) -> Result<Reading, PdClientError> {
+        let millis = TimeStamp(self.pd.timestamps(1).await?).millis();
+        let (at, own) = (executor::now(), ClockOffset::own());
+        let wall = self.pd.wall_clock().await?.filter(|wall| *wall > millis + HELD_BACK_MS);
+        let pd_wall = wall.map(|wall| ClockOffset::new(wall, at));
+        Ok(Reading { pd: ClockOffset::new(millis, at), pd_wall, own, at })
+    }
+
     async fn round(&mut self) {
         let is_current = |last: Reading| {
             executor::now().since(last.at) < IDLE_INTERVAL
+                && last.pd_wall.is_none()
                 && last.own.agrees_with(last.pd)
                 && last.own.agrees_with(ClockOffset::own())
         };
         if (cluster_time(&self.resources).take_estimate_used() || !self.last.is_some_and(is_current))
-            && let Ok(Ok(ts)) = executor::timeout(FETCH_TIMEOUT, self.pd.timestamps(1)).await
+            && let Ok(Ok(reading)) = executor::timeout(FETCH_TIMEOUT, self.read()).await
         {
-            let at = executor::now();
-            self.last = Some(Reading { pd: ClockOffset::new(TimeStamp(ts).millis(), at), own: ClockOffset::own(), at });
+            self.last = Some(reading);
         }
         // A step of the node's clock is judged only with a new timestamp. After a pause of the machine, the readings
         // from before it would outvote the only clock that is right.
-        let Some(Reading { pd, own, .. }) = self.last else { return };
-        let is_outvoted = cluster_time(&self.resources).vote(own, pd, store_clocks(&self.resources));
+        let Some(Reading { pd, pd_wall, own, .. }) = self.last else { return };
+        let is_outvoted = cluster_time(&self.resources).vote(own, pd, pd_wall, store_clocks(&self.resources));
         match (std::mem::replace(&mut self.is_outvoted, is_outvoted), is_outvoted) {
             (false, true) => tracing::warn!(
                 "the wall clock differs from the cluster's other clocks, so TTLs ignore it; check time synchronization"

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use pd_client::{PdClient, PdClientError, StoreStart, Watermarks};
 use proto::metapb;
 use serde::{Deserialize, Serialize};
+use shard::read::cluster_time;
 
 use super::heartbeat::on_pd_recovered;
 use crate::coordinator::Coordinator;
@@ -88,7 +89,10 @@ async fn poll(
     store: &metapb::Store,
     start: Option<&StoreStart>,
 ) -> Result<(), PdClientError> {
-    let current = pd.fetch_watermarks().await?;
+    let mut current = pd.fetch_watermarks().await?;
+    // A recovery takes the distance from this time for the timestamps' lead, so the node's own clock must not decide it.
+    let voted = coordinator.host().ok().and_then(|host| cluster_time(&host.node.resources).now());
+    current.observed_at_ms = voted.map_or(current.timestamp_ms, |now| now.latest * 1000);
     if current.incarnation > pd.watermarks().incarnation {
         // The registration carries the old watermarks to PD, so they are replaced only afterwards.
         let registered = pd.put_store(store.clone(), start).await;

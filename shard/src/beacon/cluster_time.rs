@@ -130,14 +130,24 @@ impl ClusterTime {
 
     /// Sets the time by a vote among the node's `own` clock, that of `pd` and those of the other `stores`. Without
     /// other stores, the last unanimous result breaks a tie. Returns whether the node's own clock is outvoted.
-    pub fn vote(&self, own: ClockOffset, pd: ClockOffset, mut stores: Vec<ClockOffset>) -> bool {
+    ///
+    /// While PD's timestamps are held back behind `pd_wall`, they may only repeat the time of a wrong clock. New TTLs then
+    /// count from the later result of a vote with either.
+    pub fn vote(
+        &self,
+        own: ClockOffset,
+        pd: ClockOffset,
+        pd_wall: Option<ClockOffset>,
+        mut stores: Vec<ClockOffset>,
+    ) -> bool {
+        let later = pd_wall.map(|wall| *median(own, wall, stores.clone()).end());
         let last = [&self.earliest, &self.latest].map(|offset| ClockOffset(offset.load(Ordering::Relaxed)));
         if stores.is_empty() && last[0].0 != UNKNOWN && last[0].agrees_with(last[1]) {
             stores.push(last[0]);
         }
         let result = median(own, pd, stores);
         self.earliest.store(result.start().0, Ordering::Relaxed);
-        self.latest.store(result.end().0, Ordering::Relaxed);
+        self.latest.store(later.map_or(*result.end(), |later| later.max(*result.end())).0, Ordering::Relaxed);
         self.own.store(own.0, Ordering::Release);
         !result.contains(&own)
     }
@@ -194,7 +204,7 @@ mod tests {
 
     fn vote(time: &ClusterTime, own: u64, pd: u64, stores: &[u64]) -> (u64, u64) {
         let offset = |seconds: &u64| ClockOffset::new(seconds * 1000, Instant(0));
-        time.vote(offset(&own), offset(&pd), stores.iter().map(offset).collect());
+        time.vote(offset(&own), offset(&pd), None, stores.iter().map(offset).collect());
         read(time, own)
     }
 
@@ -218,6 +228,18 @@ mod tests {
         assert_eq!(vote(&ClusterTime::default(), SLOW, NOW, &[]), (SLOW, NOW));
         assert_eq!(vote(&ClusterTime::default(), FAST, FAST, &[NOW; 2]), (NOW, FAST));
         assert_eq!(vote(&ClusterTime::default(), NOW, NOW, &[SLOW; 4]), (SLOW, NOW), "beacons from before a pause");
+    }
+
+    #[test]
+    fn timestamps_that_are_held_back_do_not_second_a_slow_clock() {
+        let offset = |seconds: &u64| ClockOffset::new(seconds * 1000, Instant(0));
+        for (own, stores, latest) in
+            [(SLOW, &[][..], NOW), (SLOW, &[NOW], NOW), (NOW, &[SLOW], NOW), (SLOW, &[SLOW; 2], SLOW)]
+        {
+            let time = ClusterTime::default();
+            time.vote(offset(&own), offset(&SLOW), Some(offset(&NOW)), stores.iter().map(offset).collect());
+            assert_eq!(read(&time, own), (SLOW, latest), "{own} beside {stores:?}");
+        }
     }
 
     #[test]

@@ -29,6 +29,8 @@ pub enum RecoveryError {
     Bootstrapped(ClusterId),
     #[error("an id is 0, or an id or a timestamp is out of range")]
     OutOfRange,
+    #[error("the clock of the command's machine is {0} s ahead of PD's; correct the one that is wrong")]
+    ClockAhead(u64),
     #[error("--from-old-member applies once, after a member was started with --force-new-cluster")]
     NotForced,
     #[error("failed to restore the keyspace {name} with id {id}: {reason}")]
@@ -90,9 +92,10 @@ impl State {
         }
     }
 
-    /// Continues from the state of a member that may lack the last changes of its group.
+    /// Continues from the state of a member that may lack the last changes of its group. Timestamps do not follow `now`,
+    /// but wait for a store's clock.
     pub fn resume_as_survivor(&mut self, now: UnixTime) {
-        self.raise_to(&self.counters().at_least(now.millis()).with_margins());
+        self.raise_to(&self.counters().with_margins());
         self.start_incarnation(0, now);
         self.put_u64(self.keys.forced_incarnation(), self.incarnation());
         self.record_forced_policy();

@@ -116,6 +116,7 @@ const EXPECTED: &[(&str, Expected, &str)] = &[
         "Bootstrap PutStore StoreHeartbeat RegionHeartbeat AskSplit ReportSplit AskBatchSplit \
         ReportBatchSplit SyncRegions SyncMaxTS GetDCLocationInfo ReportBuckets ReportMinResolvedTS",
     ),
+    ("corepb.Clock", Users(""), "WallClock"),
     ("corepb.CoreScheduler", Users(""), "CoreHeartbeat"),
     ("memberpb.Members", Users(""), "Change Http Raft Snapshot"),
     ("keyspacepb.Keyspace", Users(KNOWN), "LoadKeyspace"),
