@@ -90,14 +90,20 @@ impl Archive {
         if class.is_empty() {
             return Ok(());
         }
-        let name = format!("{}.probe", hex::encode(unique_id()?));
-        self.storage.put(&name, "This file is safe to delete.".into()).await?;
+        let name = self.put_probe().await?;
         let read = self.read(&name).await;
         tidy(self.storage.delete(&name)).await;
         let remedy = "choose one that is online, and let a lifecycle rule archive finished backups";
         read.map(drop).map_err(|error| {
             Error::Invalid(format!("a file of the class or tier {class} is unreadable; {remedy}: {error}"))
         })
+    }
+
+    /// Writes a file with a new name, and returns that.
+    pub(crate) async fn put_probe(&self) -> Result<String> {
+        let name = format!("{}.probe", hex::encode(unique_id()?));
+        self.storage.put(&name, "This file is safe to delete.".into()).await?;
+        Ok(name)
     }
 
     /// Returns the stored form of a file that carries its own IV, as `backupmeta` does.

@@ -22,6 +22,7 @@ pub const CHECKPOINT_DIR: &str = "v1/checkpoints/";
 /// The start of the lock file.
 pub const LOCK_NOTICE: &str = "This file reserves the directory for one log backup. Do not delete it.\n";
 
+const DATED_PREFIX: &str = "at-";
 const CHECKPOINT_SUFFIX: &str = ".checkpoint";
 /// The checkpoint file of a larger index has only the flushes.
 const WHOLE_BYTES_MAX: usize = 16 << 10;
@@ -78,12 +79,27 @@ impl Index {
         path.strip_circumfix(CHECKPOINT_DIR, CHECKPOINT_SUFFIX)?.parse().ok()
     }
 
+    /// Returns the path that the index of checkpoint `ts` has in a storage that replaces no file.
+    pub fn dated_path(ts: u64) -> String {
+        format!("{INDEX_DIR}{DATED_PREFIX}{ts:020}{INDEX_SUFFIX}")
+    }
+
+    /// Reverses [`dated_path`](Self::dated_path).
+    pub fn date_of(path: &str) -> Option<u64> {
+        path.strip_circumfix(INDEX_DIR, INDEX_SUFFIX)?.strip_prefix(DATED_PREFIX)?.parse().ok()
+    }
+
+    /// Returns whether the checkpoint file has all of this index.
+    pub fn fits_checkpoint_file(&self) -> bool {
+        self.encoded_len() <= WHOLE_BYTES_MAX
+    }
+
     /// Returns the path and the contents of this index's checkpoint file.
     pub fn checkpoint_file(&self) -> (String, Bytes) {
         let (path, flushes, highest) =
             (Index::checkpoint_path(self.checkpoint), self.flushes.clone(), self.highest.clone());
         let counts = Index { checkpoint: self.checkpoint, flushes, highest, ..Index::default() };
-        let contents = seal(&path, if self.encoded_len() > WHOLE_BYTES_MAX { &counts } else { self });
+        let contents = seal(&path, if self.fits_checkpoint_file() { self } else { &counts });
         (path, contents)
     }
 

@@ -22,6 +22,8 @@ pub enum ErrorKind {
     NoSpace,
     /// A file does not have the expected size or checksum.
     Corrupt,
+    /// The server lacks a feature that the request uses.
+    Unsupported,
     /// Any other failure of a disk, network or server. A retry may succeed.
     Unavailable,
 }
@@ -55,6 +57,11 @@ impl Error {
     /// Replaces a word in the text.
     pub(crate) fn replace(self, word: &str, by: &str) -> Error {
         Error { kind: self.kind, message: self.message.replace(word, by) }
+    }
+
+    /// Returns whether the server has answered with this error code of S3.
+    pub(crate) fn has_code(&self, code: &str) -> bool {
+        crate::cloud::http::error_code(&self.message) == Some(code)
     }
 
     /// Returns the error's class.

@@ -38,6 +38,7 @@ mod uploader;
 
 pub use backend::{Entry, Span};
 pub use cipher::{Cipher, IV_BYTES, random_iv};
+pub use cloud::attempt::sent_bytes;
 pub use cloud::recipients::Recipients;
 pub use error::{Error, ErrorKind, Result};
 pub use kms::{Kms, KmsConfig, KmsError, Wrapped};

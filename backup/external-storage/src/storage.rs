@@ -63,10 +63,18 @@ impl Storage {
     }
 
     /// Writes a whole file, replacing any file of that name.
+    ///
+    /// # Errors
+    /// [`ErrorKind::PermissionDenied`] also if the bucket retains a file of that name with other contents.
     pub async fn put(&self, name: &str, data: Bytes) -> Result<()> {
-        let mut writer = self.writer(name).await?;
-        writer.write(data).await?;
-        writer.finish().await
+        let write = async {
+            let mut writer = self.writer(name).await?;
+            writer.write(data.clone()).await?;
+            writer.finish().await
+        };
+        let Err(error) = write.await else { return Ok(()) };
+        let is_refused = error.kind() == ErrorKind::PermissionDenied;
+        if is_refused && self.get(name, data.len()).await == Ok(data) { Ok(()) } else { Err(error) }
     }
 
     /// Writes a small file unless it exists. Returns whether it was written.

@@ -1,10 +1,12 @@
 //! The finished pieces of a running backup, and their copy in the storage.
 //!
-//! The file has the encoding of `backupmeta`, with the pieces in `ranges` and no `files`.
+//! The file has the encoding of `backupmeta`, with the pieces in `ranges` and no `files`. Where the storage
+//! refuses to replace it, later copies get numbered names.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use external_storage::ErrorKind;
 use futures_util::{StreamExt as _, stream};
 use proto::backup::{BackupMeta, BackupRange};
 
@@ -13,9 +15,11 @@ use crate::range::{Gaps, KeyRange};
 use crate::verify::FILES_IN_FLIGHT;
 use crate::{Archive, Result};
 
-pub(super) const CHECKPOINT: &str = "backup.checkpoint";
+const CHECKPOINT: &str = "backup.checkpoint";
 /// The pause between two saves. The file is written whole, so the pause grows by a millisecond for each piece.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The growth of that pause with each numbered copy, none of which can be deleted. A day's backup leaves about 50.
+const COPY_PAUSE_FACTOR: f64 = 1.2;
 
 pub(super) struct Checkpoint<'a> {
     archive: &'a Archive,
@@ -24,11 +28,34 @@ pub(super) struct Checkpoint<'a> {
     gaps: RefCell<Gaps>,
     /// The number of pieces in the stored copy; `None` before the first save.
     saved: Cell<Option<u64>>,
+    /// The number of the latest stored copy.
+    number: Cell<u32>,
+    /// The copies that this run has had to add.
+    added: Cell<i32>,
+}
+
+fn name_of(number: u32) -> String {
+    if number == 0 { CHECKPOINT.into() } else { format!("{CHECKPOINT}.{number}") }
+}
+
+async fn latest_number(archive: &Archive) -> Result<u32> {
+    let mut number = 0;
+    while archive.storage.exists(&name_of(number + 1)).await? {
+        number += 1;
+    }
+    Ok(number)
+}
+
+/// Returns whether `name` is that of a stored copy.
+pub(super) fn is_checkpoint(name: &str) -> bool {
+    name == CHECKPOINT
+        || name.strip_prefix(CHECKPOINT).and_then(|rest| rest.strip_prefix('.')?.parse::<u32>().ok()).is_some()
 }
 
 impl<'a> Checkpoint<'a> {
     pub(super) async fn load(archive: &Archive) -> Result<Option<(BackupMeta, Period)>> {
-        let Some(stored) = archive.read(CHECKPOINT).await? else { return Ok(None) };
+        let name = name_of(latest_number(archive).await?);
+        let Some(stored) = archive.read(&name).await? else { return Ok(None) };
         Ok(Some((codec::decode(archive, CHECKPOINT, &stored)?, codec::decode_period(archive, &stored))))
     }
 
@@ -41,7 +68,9 @@ impl<'a> Checkpoint<'a> {
     ) -> Result<Checkpoint<'a>> {
         let pieces = stream::iter(std::mem::take(&mut meta.ranges));
         let (meta, gaps) = (RefCell::new(meta), RefCell::new(Gaps::new(range)));
-        let checkpoint = Checkpoint { archive, meta, period, gaps, saved: Cell::new(None) };
+        let number = Cell::new(latest_number(archive).await?);
+        let checkpoint =
+            Checkpoint { archive, meta, period, gaps, saved: Cell::new(None), number, added: Cell::new(0) };
         let check = async |piece: BackupRange| (first_absent(archive, &piece).await, piece);
         let mut checked = pieces.map(check).buffer_unordered(FILES_IN_FLIGHT);
         while let Some((absent, piece)) = checked.next().await {
@@ -85,7 +114,17 @@ impl<'a> Checkpoint<'a> {
         let pieces = Some(self.pieces());
         if self.saved.get() != pieces {
             let stored = codec::encode(self.archive, &self.meta.borrow(), None, self.period)?;
-            self.archive.storage.put(CHECKPOINT, stored).await?;
+            let (storage, number) = (&self.archive.storage, self.number.get());
+            match storage.put(&name_of(number), stored.clone()).await {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                    // A cancelled save may have added the next copy.
+                    let next = latest_number(self.archive).await? + 1;
+                    storage.put(&name_of(next), stored).await.map_err(|_| error)?;
+                    self.number.set(next);
+                    self.added.update(|added| added + 1);
+                }
+                put => put?,
+            }
             self.saved.set(pieces);
         }
         Ok(())
@@ -94,7 +133,8 @@ impl<'a> Checkpoint<'a> {
     /// Saves periodically, until that fails.
     pub(super) async fn keep(&self) -> Result<!> {
         loop {
-            executor::sleep(SAVE_INTERVAL + Duration::from_millis(self.pieces())).await;
+            let pause = SAVE_INTERVAL.mul_f64(COPY_PAUSE_FACTOR.powi(self.added.get()));
+            executor::sleep(pause + Duration::from_millis(self.pieces())).await;
             self.save().await?;
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use proto::backup::BackupMeta;
 
-use super::checkpoint::CHECKPOINT;
+use super::checkpoint::is_checkpoint;
 use crate::cluster::unique_id;
 use crate::log::Log;
 use crate::manifest::MANIFEST;
@@ -32,7 +32,8 @@ pub(super) async fn is_reserved(archive: &Archive) -> Result<bool> {
         return Err(Error::Invalid(format!("{archive} already holds a log; choose an empty place")));
     }
     // br's raw and transactional backups have no lock file.
-    if data_files(archive).await?.is_empty() { Ok(false) } else { Err(unfinished(archive, "of another tool")) }
+    let data_files = files(archive, |name| is_data_file(name, archive.storage.store_separator())).await?;
+    if data_files.is_empty() { Ok(false) } else { Err(unfinished(archive, "of another tool")) }
 }
 
 /// Creates the lock file unless it exists, and returns the backup's id.
@@ -53,9 +54,10 @@ pub(super) async fn reserve(archive: &Archive, cluster_id: u64) -> Result<String
 
 /// Removes the checkpoint, and the files of pieces that were interrupted or copied twice.
 pub(super) async fn remove_leftovers(archive: &Archive, meta: &BackupMeta) -> Result<()> {
-    archive.storage.delete(CHECKPOINT).await?;
-    let needed: BTreeSet<&String> = meta.files.iter().map(|file| &file.name).collect();
-    for name in data_files(archive).await?.iter().filter(|name| !needed.contains(name)) {
+    let needed: BTreeSet<&str> = meta.files.iter().map(|file| file.name.as_str()).collect();
+    let separator = archive.storage.store_separator();
+    let is_leftover = |name: &str| is_checkpoint(name) || is_data_file(name, separator) && !needed.contains(name);
+    for name in &files(archive, is_leftover).await? {
         archive.storage.delete(name).await?;
     }
     Ok(())
@@ -65,11 +67,10 @@ pub(super) fn unfinished(archive: &Archive, origin: &str) -> Error {
     Error::Unfinished { place: archive.to_string(), origin: origin.to_owned() }
 }
 
-async fn data_files(archive: &Archive) -> Result<Vec<String>> {
+async fn files(archive: &Archive, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<String>> {
     let (mut listing, mut names) = (archive.storage.list().await?, Vec::new());
-    let separator = archive.storage.store_separator();
     while let Some(page) = listing.next().await? {
-        names.extend(page.into_iter().map(|entry| entry.name).filter(|name| is_data_file(name, separator)));
+        names.extend(page.into_iter().map(|entry| entry.name).filter(|name| is_wanted(name)));
     }
     Ok(names)
 }

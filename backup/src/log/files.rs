@@ -44,7 +44,10 @@ impl<'a> Log<'a> {
     /// Reads the index. The number of requests does not depend on the log's age.
     pub async fn open(archive: &'a Archive) -> Result<Log<'a>> {
         let is_index = |name: &String| name.ends_with(INDEX_SUFFIX) || name.ends_with(TRUNCATION_SUFFIX);
-        let names = list(archive, Span::of(INDEX_DIR), |name| Some(name).filter(is_index)).await?;
+        let mut names = list(archive, Span::of(INDEX_DIR), |name| Some(name).filter(is_index)).await?;
+        let mut dated = Vec::from_iter(names.extract_if(.., |name| Index::date_of(name).is_some()));
+        dated.sort_unstable();
+        names.extend(dated.into_iter().rev().take(SUBSTITUTES_MAX));
         let read = async |name: &String| (name.ends_with(INDEX_SUFFIX), read_sealed::<Index>(archive, name).await);
         let (mut index, mut truncation, mut damages) = (Index::default(), Index::default(), Vec::new());
         for file in stream::iter(&names).map(read).buffered(FILES_IN_FLIGHT).collect::<Vec<_>>().await {

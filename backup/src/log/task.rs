@@ -89,7 +89,10 @@ pub async fn update(cluster: &Cluster, archive: &Archive) -> Result<()> {
         return Err(Error::Invalid(format!("the log is in {place}, and cannot move to another place or server")));
     }
     Box::pin(archive.check_storage_class()).await?;
-    archive.storage.put(LOCK_FILE, LOCK_NOTICE.into()).await?;
+    if archive.storage.put(LOCK_FILE, LOCK_NOTICE.into()).await.is_err() {
+        // A bucket with retention takes only new files.
+        tidy(archive.storage.delete(&archive.put_probe().await?)).await;
+    }
     cluster.retry("update the task", async || Ok(cluster.pd.set_log_storage(&task, &archive.backend).await?)).await?;
     let explain = |error| Error::Invalid(format!("the task has the new settings, but {error}"));
     await_checkpoint(cluster, &task, cluster.timestamp().await?).await.map(drop).map_err(explain)

@@ -51,7 +51,7 @@ impl Log<'_> {
             self.delete(up_to(METADATA_DIR, since.to_string()), is_old, |count| progress.advance(count)).await?;
         let is_earlier = |name: &str| {
             let ts = name.strip_circumfix(INDEX_DIR, TRUNCATION_SUFFIX).and_then(|ts| ts.parse().ok());
-            ts.or_else(|| Index::checkpoint_of(name)).is_some_and(|ts| ts < since)
+            ts.or_else(|| Index::checkpoint_of(name)).or_else(|| Index::date_of(name)).is_some_and(|ts| ts < since)
         };
         self.delete(up_to(CHECKPOINT_DIR, format!("{since:020}")), is_earlier, |_| {}).await?;
         self.delete(Span::of(INDEX_DIR), is_earlier, |_| {}).await?;

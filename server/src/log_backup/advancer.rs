@@ -10,7 +10,7 @@ use base::{Instant, TimeStamp};
 use bytes::Bytes;
 use client::Attempt;
 use executor::{Class, Notify};
-use external_storage::Storage;
+use external_storage::{ErrorKind, Storage};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use proto::kvrpcpb::KeyRange;
@@ -25,8 +25,6 @@ use super::service::ADVANCER;
 const PAUSE: Duration = Duration::from_millis(250);
 /// A stream that is silent for this long beyond the flush interval is opened again.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How often the lock file is written again, so that a rule that expires old objects spares it.
-const LOCK_RENEWAL: Duration = Duration::from_secs(3600);
 /// For the operations that an absent store has begun at the end of its lease.
 const LEASE_MARGIN: Duration = Duration::from_secs(5);
 /// A checkpoint file has about 40 bytes for each time that a store has started the task.
@@ -38,8 +36,10 @@ struct Advancer<'a> {
     reports: RefCell<Vec<Bytes>>,
     reported: Notify,
     started: Instant,
-    /// The last renewal of the lock file, as the checkpoint of its time.
+    /// The checkpoint at the last renewal of the lock file, which a rule that expires old objects must spare.
     locked_at: Cell<u64>,
+    /// The checkpoint of the last dated index.
+    dated_at: Cell<u64>,
 }
 
 pub(super) async fn run(run: &Run<'_>) {
@@ -49,6 +49,7 @@ pub(super) async fn run(run: &Run<'_>) {
         reported: Notify::new(),
         started: executor::now(),
         locked_at: run.task.info.start_ts.into(),
+        dated_at: Cell::new(0),
     };
     futures_util::join!(Box::pin(advancer.listen()), Box::pin(advancer.advance()));
 }
@@ -168,15 +169,27 @@ impl Advancer<'_> {
             ..records
         };
         let storage = run.checked_storage().await?;
-        let index = write_checkpoint_file(&storage, index).await?;
-        let path = format!("{INDEX_DIR}{}{INDEX_SUFFIX}", run.store());
-        storage.put(&path, seal(&path, &index)).await?;
-        if Duration::from_millis(TimeStamp(checkpoint.saturating_sub(self.locked_at.get())).millis()) >= LOCK_RENEWAL {
-            storage.put(LOCK_FILE, LOCK_NOTICE.into()).await?;
+        self.write_index(&storage, index).await?;
+        if is_hour_since(self.locked_at.get(), checkpoint) {
+            put_unless_retained(&storage, LOCK_FILE, LOCK_NOTICE.into()).await?;
             self.locked_at.set(checkpoint);
         }
         pd.raise_log_checkpoint(task, Some(run.store()), checkpoint).await?;
         Ok(None)
+    }
+
+    /// Where the store's index cannot be replaced, a reader takes the latest checkpoint file. A dated index stands in for
+    /// one that is not whole, and keeps the search for it short.
+    async fn write_index(&self, storage: &Storage, index: Index) -> Outcome<()> {
+        let (index, is_in_checkpoint_file) = write_checkpoint_file(storage, index).await?;
+        let path = format!("{INDEX_DIR}{}{INDEX_SUFFIX}", self.run.store());
+        let is_replaced = put_unless_retained(storage, &path, seal(&path, &index)).await?;
+        if !is_replaced && (!is_in_checkpoint_file || is_hour_since(self.dated_at.get(), index.checkpoint)) {
+            let path = Index::dated_path(index.checkpoint);
+            storage.put_if_absent(&path, seal(&path, &index)).await?;
+            self.dated_at.set(index.checkpoint);
+        }
+        Ok(())
     }
 
     /// The log is complete only from the moment at which every store records its gaps. Returns one that may not.
@@ -206,16 +219,28 @@ impl Advancer<'_> {
     }
 }
 
+fn is_hour_since(earlier: u64, ts: u64) -> bool {
+    Duration::from_millis(TimeStamp(ts.saturating_sub(earlier)).millis()) >= Duration::from_hours(1)
+}
+
+/// Returns false if the storage, which has just taken a new file, refuses to replace this one.
+async fn put_unless_retained(storage: &Storage, path: &str, contents: Bytes) -> Outcome<bool> {
+    match storage.put(path, contents).await {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && storage.exists(path).await? => Ok(false),
+        put => Ok(put.map(|()| true)?),
+    }
+}
+
 /// Keeps the file of an earlier attempt, and returns the index with that file's counts. A copy of the log that has listed
-/// the file may lack the flushes that came later.
-async fn write_checkpoint_file(storage: &Storage, index: Index) -> Outcome<Index> {
-    let (path, contents) = index.checkpoint_file();
+/// the file may lack the flushes that came later. Also returns whether the file is known to have the whole index.
+async fn write_checkpoint_file(storage: &Storage, index: Index) -> Outcome<(Index, bool)> {
+    let ((path, contents), is_whole) = (index.checkpoint_file(), index.fits_checkpoint_file());
     if storage.put_if_absent(&path, contents.clone()).await? {
-        return Ok(index);
+        return Ok((index, is_whole));
     }
     if let Ok(Index { flushes, highest, .. }) = unseal(&path, &storage.get(&path, CHECKPOINT_FILE_BYTES_MAX).await?) {
-        return Ok(Index { flushes, highest, ..index });
+        return Ok((Index { flushes, highest, ..index }, false));
     }
     storage.put(&path, contents).await?;
-    Ok(index)
+    Ok((index, is_whole))
 }

@@ -8,7 +8,7 @@ use rustls::pki_types::pem::PemObject as _;
 use serde_json::json;
 use url::Url;
 
-use crate::cloud::grant::{Field, Grant};
+use crate::cloud::grant::{AZURE_HEADER, Field, Grant};
 use crate::cloud::jwt::Jwt;
 use crate::cloud::settings::{Env, check, is_name, join, server_url};
 use crate::{Error, Result};
@@ -72,5 +72,5 @@ pub(crate) fn of_env(resource: &str, env: Env<'_>) -> Result<Option<Grant>> {
 pub(crate) fn machine(resource: &str, client: Option<String>) -> Result<Grant> {
     let mut url = Url::parse(MACHINE_URL).map_err(Error::invalid)?;
     url.query_pairs_mut().append_pair("resource", resource).extend_pairs(client.map(|id| ("client_id", id)));
-    Ok(Grant::Machine { url, header: ("metadata", "true") })
+    Ok(Grant::Machine { url, header: AZURE_HEADER })
 }

@@ -8,13 +8,11 @@ use object_store::client::{HttpClient, HttpConnector, HttpError};
 use reqwest::{Client, ClientBuilder, StatusCode, redirect};
 use url::{Host, Url};
 
+use super::attempt::SILENCE_MAX;
 use super::retry::Transport;
 use crate::{Error, ErrorKind, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The time for sending a request and receiving the head of its response, and then for each read of the body.
-const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Below the 20 s after which S3 closes an idle connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -82,7 +80,7 @@ fn client_builder(is_direct: bool) -> ClientBuilder {
         // A redirect would take the session token to another host.
         .redirect(redirect::Policy::none())
         .connect_timeout(CONNECT_TIMEOUT)
-        .read_timeout(READ_TIMEOUT)
+        .tcp_user_timeout(SILENCE_MAX)
         .pool_idle_timeout(IDLE_TIMEOUT);
     if is_direct { builder.no_proxy() } else { builder }
 }
@@ -115,11 +113,15 @@ impl From<HttpError> for Error {
     }
 }
 
-pub(crate) fn kind_of(status: StatusCode) -> ErrorKind {
-    match status.as_u16() {
-        401 | 403 => ErrorKind::PermissionDenied,
-        404 => ErrorKind::NotFound,
-        416 => ErrorKind::Invalid,
+/// Classifies a response by its status and its error code.
+pub(crate) fn kind_of(status: StatusCode, code: &str) -> ErrorKind {
+    match (status.as_u16(), code) {
+        (401 | 403, _) | (409, "BlobImmutableDueToPolicy" | "BlobImmutableDueToLegalHold") => {
+            ErrorKind::PermissionDenied
+        }
+        (404, _) => ErrorKind::NotFound,
+        (416, _) => ErrorKind::Invalid,
+        (501, _) | (400, "NotImplemented") => ErrorKind::Unsupported,
         _ => ErrorKind::Unavailable,
     }
 }
@@ -146,15 +148,17 @@ fn describe(kind: ErrorKind, error: &(dyn std::error::Error + 'static)) -> Error
 fn describe_response(kind: ErrorKind, response: &str) -> Error {
     let status = response.strip_prefix("non-2xx status code: ").and_then(|rest| rest.split(':').next());
     let mut text = format!("the server answered {}", status.unwrap_or("with an error"));
-    if let Some(code) = error_code(response) {
+    let code = error_code(response);
+    if let Some(code) = code {
         // BR looks for some codes with their tags.
         text += &format!(" <Code>{code}</Code>");
     }
     // `object_store` does not classify the failures of listings.
-    Error::new(status.and_then(|status| status.get(..3)?.parse().ok()).map_or(kind, kind_of), text)
+    let status = status.and_then(|status| status.get(..3)?.parse().ok());
+    Error::new(status.map_or(kind, |status| kind_of(status, code.unwrap_or_default())), text)
 }
 
 pub(crate) fn error_code(response: &str) -> Option<&str> {
     let (code, _) = response.split_once("<Code>")?.1.split_once("</Code>")?;
-    (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric())).then_some(code)
+    (code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.')).then_some(code)
 }

@@ -1,8 +1,10 @@
 //! What all object storage has in common: file names under a prefix, uploads in parts, HTTP, retries and access tokens.
 
+pub(crate) mod attempt;
 pub(crate) mod grant;
 pub(crate) mod http;
 pub(crate) mod jwt;
+mod listing;
 pub(crate) mod objects;
 pub(crate) mod recipients;
 pub(crate) mod rest;
@@ -52,7 +54,7 @@ pub(crate) trait Bucket: Send + Sync {
     /// Fails with [`ErrorKind::Invalid`] if `range` starts behind the object.
     fn read_range(&self, key: &str, range: Range<u64>) -> Result<Bytes>;
 
-    /// Lists the keys that start with `directory`, in order. May skip those up to `after`.
+    /// Lists the keys that start with `directory`, in the server's order. May skip those that it puts before `after`.
     fn list(&self, directory: &str, after: Option<&str>) -> Result<Source<Entry>>;
 
     fn delete(&self, key: &str) -> Result<()>;
@@ -60,6 +62,11 @@ pub(crate) trait Bucket: Send + Sync {
     /// As [`Backend::delete_batch`].
     fn delete_batch(&self, _keys: &[String]) -> Result<bool> {
         Ok(false)
+    }
+
+    /// Changes later writes so that they avoid `refusal`. Returns whether that is possible.
+    fn adapt_to(&self, _refusal: &Error) -> bool {
+        false
     }
 
     /// As [`Backend::forget_credentials`].
@@ -87,6 +94,11 @@ impl Prefixed {
     }
 }
 
+/// Repeats `write` once if the bucket can adapt to its refusal.
+fn adapting<T>(bucket: &dyn Bucket, write: impl Fn() -> Result<T>) -> Result<T> {
+    write().or_else(|refusal| if bucket.adapt_to(&refusal) { write() } else { Err(refusal) })
+}
+
 fn new_mark() -> Result<String> {
     random_iv().map(hex::encode)
 }
@@ -98,13 +110,21 @@ impl Backend for Prefixed {
 
     fn put_if_absent(&self, name: &Name, data: Bytes) -> Result<bool> {
         let (key, mark) = (self.key(name), new_mark()?);
-        // Some compatible servers ignore the condition of a put.
+        // Some compatible servers ignore the condition of a put, and others refuse it.
         match self.bucket.head(&key) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => return found.map(|_| false),
         }
-        if self.bucket.put(&key, data, &mark, false)? {
-            return Ok(true);
+        let put = |may_replace| adapting(&*self.bucket, || self.bucket.put(&key, data.clone(), &mark, may_replace));
+        match put(false) {
+            Ok(true) => return Ok(true),
+            Ok(false) => {}
+            Err(error) if error.kind() == ErrorKind::Unsupported => drop(put(true)?),
+            // Retention refuses the repetition of a put whose answer was lost.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                return self.bucket.head(&key).map(|head| head.mark == Some(mark)).map_err(|_| error);
+            }
+            Err(error) => return Err(error),
         }
         match self.bucket.head(&key) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -134,12 +154,7 @@ impl Backend for Prefixed {
     }
 
     fn list(&self, span: &Span) -> Result<Source<Entry>> {
-        let (prefix, span) = (self.prefix.clone(), span.clone());
-        let directory = format!("{prefix}{}", span.directory);
-        let after = (!span.after.is_empty()).then(|| format!("{directory}{}", span.after));
-        let relative = move |Entry { name, size }| Entry { name: name.trim_prefix(&prefix).into(), size };
-        let entries = self.bucket.list(&directory, after.as_deref())?.map(move |entry| entry.map(&relative));
-        Ok(Box::new(entries.take_while(move |entry| !entry.as_ref().is_ok_and(|entry| span.ends_before(&entry.name)))))
+        listing::of_span(&*self.bucket, &self.prefix, span)
     }
 
     fn delete(&self, name: &Name) -> Result<()> {

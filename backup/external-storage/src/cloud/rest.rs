@@ -52,6 +52,12 @@ impl Reply {
         Ok(Reply { status: head.status, headers: head.headers, body: body.bytes().await? })
     }
 
+    pub(crate) fn into_response(self) -> HttpResponse {
+        let mut response = HttpResponse::new(self.body.into());
+        (*response.status_mut(), *response.headers_mut()) = (self.status, self.headers);
+        response
+    }
+
     pub(crate) fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
@@ -77,7 +83,7 @@ impl Reply {
     }
 
     pub(crate) fn refusal(&self) -> Error {
-        Error::new(kind_of(self.status), format!("the server answered {}", self.describe()))
+        Error::new(kind_of(self.status, &self.code()), format!("the server answered {}", self.describe()))
     }
 
     pub(crate) fn success(self) -> Result<Reply> {

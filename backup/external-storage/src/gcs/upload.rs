@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use url::Url;
 
 use super::{Client, with_query};
-use crate::cloud::rest::{self, Reply};
+use crate::cloud::rest::{self, Backoff, Reply};
 use crate::cloud::{Bucket as _, MARK, Parts};
 use crate::threads::block_on;
 use crate::{Error, ErrorKind, Result};
@@ -76,6 +76,7 @@ impl Session {
         self.crc = crc32c::crc32c_append(self.crc, &data);
         let (end, hash) = (self.stored_bytes + data.len() as u64, format!("crc32c={}", encode(self.crc)));
         let total = if is_last { end.to_string() } else { "*".into() };
+        let mut backoff = Backoff::SHORT;
         while !data.is_empty() {
             let range = format!("bytes {}-{}/{total}", self.stored_bytes, end - 1);
             let headers = [("content-range", range.as_str()), ("x-goog-hash", &hash)];
@@ -84,9 +85,13 @@ impl Session {
             if reply.status != StatusCode::PERMANENT_REDIRECT {
                 return reply.success().map(Some);
             }
+            // Without the header, no byte is stored yet.
             let last = reply.header("range").and_then(|range| range.strip_prefix("bytes=0-")?.parse::<u64>().ok());
-            let stored = last.filter(|last| (self.stored_bytes..end).contains(last)).map(|last| last + 1);
-            let stored = stored.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the server has not kept a part"))?;
+            let stored = last.map_or(0, |last| last.saturating_add(1));
+            if !(self.stored_bytes..=end).contains(&stored) || stored == self.stored_bytes && !block_on(backoff.pause())
+            {
+                return Err(Error::new(ErrorKind::Unavailable, "the server has not kept a part"));
+            }
             data = data.slice((stored - self.stored_bytes) as usize..);
             self.stored_bytes = stored;
         }

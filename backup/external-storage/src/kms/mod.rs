@@ -164,19 +164,26 @@ impl Kms {
 
 /// Runs a call on a thread of its own, within [`CALL_TIMEOUT`].
 fn run<T: Send>(call: impl Future<Output = Result<T, KmsError>> + Send) -> Result<T, KmsError> {
-    let late = || format!("it or the source of credentials did not respond in {} s", CALL_TIMEOUT.as_secs());
-    let outcome = threads::run_alone(CALL_TIMEOUT, call).map_err(before_request)?;
+    run_within(CALL_TIMEOUT, call)
+}
+
+fn run_within<T: Send>(limit: Duration, call: impl Future<Output = Result<T, KmsError>> + Send) -> Result<T, KmsError> {
+    let late = || format!("it or the source of credentials did not respond in {} s", limit.as_secs());
+    let outcome = threads::run_alone(limit, call).map_err(before_request)?;
     outcome.unwrap_or_else(|| Err(KmsError::Unreachable(late())))
 }
 
 /// Posts `body` with a token of `grant`.
 fn post(url: &Url, grant: Grant, body: &Value) -> Result<Reply, KmsError> {
+    let limit = CALL_TIMEOUT + grant.update_time();
     let call = async {
         let transport =
             Connector::with(url, Sharing::Alone)?.transport().with_tokens(Tokens::of(grant, Sharing::Alone));
         rest::exchange(&transport, &rest::post_json(url, body)?, Backoff::SHORT).await
     };
-    run(async { call.await.map_err(|error| before_request(error.context(url.origin().ascii_serialization()))) })
+    run_within(limit, async {
+        call.await.map_err(|error| before_request(error.context(url.origin().ascii_serialization())))
+    })
 }
 
 /// Returns the error for a response of Google or Azure.

@@ -7,11 +7,12 @@ mod settings;
 mod upload;
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::aws::AmazonS3;
+use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::multipart::MultipartStore as _;
 use object_store::{ClientOptions, HeaderMap, HeaderValue, ObjectStore as _, ObjectStoreExt as _, PutMultipartOptions};
 use proto::backup::S3;
@@ -33,11 +34,18 @@ static WITH_ROLE: Mutex<Option<(S3, Arc<Client>)>> = Mutex::new(None);
 /// The clients for one bucket.
 pub(crate) struct Client {
     client: AmazonS3,
-    /// The client for requests that create an object. It adds the ACL header, which S3 refuses in other requests.
-    creator: AmazonS3,
+    /// Without and with checksums. Object Lock requires them, and not every compatible server knows them.
+    writers: [Writer; 2],
+    sends_checksums: AtomicBool,
     /// The client that uses `DeleteObjects`.
     deleter: AmazonS3,
     storage_class: String,
+}
+
+struct Writer {
+    /// The client for requests that create an object. It adds the ACL header, which S3 refuses in other requests.
+    creator: AmazonS3,
+    parts: AmazonS3,
 }
 
 impl Client {
@@ -69,21 +77,33 @@ impl Client {
         let options = ClientOptions::new().with_default_headers(headers);
         let builder = builder.with_credentials(client.credentials().clone());
         let deleter = builder.clone().with_disable_bulk_delete(false).build()?;
-        let creator = builder.with_client_options(options).build()?;
-        Ok(Arc::new(Client { client, creator, deleter, storage_class: s3.storage_class.clone() }))
+        let writer = |builder: AmazonS3Builder| -> Result<Writer> {
+            Ok(Writer {
+                parts: builder.clone().build()?,
+                creator: builder.with_client_options(options.clone()).build()?,
+            })
+        };
+        let writers = [writer(builder.clone())?, writer(builder.with_checksum_algorithm(Checksum::SHA256))?];
+        let (sends_checksums, storage_class) = (s3.object_lock_enabled.into(), s3.storage_class.clone());
+        Ok(Arc::new(Client { client, writers, sends_checksums, deleter, storage_class }))
+    }
+
+    fn writer(&self) -> &Writer {
+        &self.writers[usize::from(self.sends_checksums.load(Ordering::Relaxed))]
     }
 }
 
 impl Bucket for Client {
     fn put(&self, key: &str, data: Bytes, mark: &str, may_replace: bool) -> Result<bool> {
-        objects::put(&self.creator, key, data, objects::attributes(&self.storage_class, mark), may_replace)
+        objects::put(&self.writer().creator, key, data, objects::attributes(&self.storage_class, mark), may_replace)
     }
 
     fn start_upload(&self, key: &str, mark: &str) -> Result<Box<dyn Parts>> {
         let (path, attributes) = (objects::path(key)?, objects::attributes(&self.storage_class, mark));
         let options = PutMultipartOptions { attributes, ..Default::default() };
-        let id = block_on(self.creator.create_multipart_opts(&path, options))?;
-        Ok(Box::new(Multipart::new(self.client.clone(), path, id)))
+        let Writer { creator, parts } = self.writer();
+        let id = block_on(creator.create_multipart_opts(&path, options))?;
+        Ok(Box::new(Multipart::new(parts.clone(), path, id)))
     }
 
     fn head(&self, key: &str) -> Result<Head> {
@@ -110,6 +130,13 @@ impl Bucket for Client {
     fn delete_batch(&self, keys: &[String]) -> Result<bool> {
         let paths = keys.iter().map(|key| objects::path(key)).collect::<Result<Vec<_>>>()?;
         Ok(block_on(self.deleter.delete_stream(stream::iter(paths).map(Ok).boxed()).try_collect::<Vec<_>>()).is_ok())
+    }
+
+    /// A bucket with a default retention refuses a write without a checksum with this code.
+    fn adapt_to(&self, refusal: &Error) -> bool {
+        let may_lack_checksum = refusal.has_code("InvalidRequest");
+        self.sends_checksums.fetch_or(may_lack_checksum, Ordering::Relaxed);
+        may_lack_checksum
     }
 
     fn forget_credentials(&self) {

@@ -1,6 +1,6 @@
 //! Checks the S3 settings of a request, and turns them into the configuration of a client.
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use proto::backup::S3;
 use url::{Host, Url};
 
@@ -72,10 +72,6 @@ pub(super) fn builder(s3: &S3, env: Env<'_>) -> Result<AmazonS3Builder> {
         .with_retry(WHILE_BUSY)
         // Not every compatible server has DeleteObjects.
         .with_disable_bulk_delete(true);
-    if s3.object_lock_enabled {
-        // A bucket with Object Lock refuses uploads without a checksum.
-        builder = builder.with_checksum_algorithm(Checksum::SHA256);
-    }
     for (key, value) in [("aws_server_side_encryption", &s3.sse), ("aws_sse_kms_key_id", &s3.sse_kms_key_id)] {
         if !value.is_empty() {
             builder = configure(builder, key, value)?;

@@ -7,6 +7,7 @@ mod files;
 mod kms;
 mod mock;
 mod own_process;
+mod quirks;
 mod s3;
 mod urls;
 

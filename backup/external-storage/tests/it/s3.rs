@@ -70,7 +70,7 @@ fn a_role_is_assumed_once_and_signs_all_requests() {
         let mock = Mock::start(Provider::S3);
         let storage = open(&mock.url("role-arn=arn:r&external-id=e")).await;
         mock.state().failure = Some(("/sts/", 403));
-        let error = storage.put("file", "data".into()).await.expect_err("a refusal");
+        let error = storage.exists("file").await.expect_err("a refusal");
         assert!(error.kind() == ErrorKind::PermissionDenied && !error.to_string().contains(KEY), "{error}");
         mock.state().failure = None;
         storage.put("file", "data".into()).await.expect("a put");

@@ -96,9 +96,15 @@ impl Endpoint {
         let regions = regions::list(&self.service.host, &call.job).await?;
         let copies = stream::iter(regions::parts(&regions, &call.job.ranges)).map(|part| range::copy(&call, part));
         let mut copies = copies.buffer_unordered(self.workers.permits.permits());
-        while let Some(result) = copies.next().await {
-            result?;
+        loop {
+            let sent = external_storage::sent_bytes();
+            match executor::timeout(range::REPORT_INTERVAL, copies.next()).await {
+                Ok(Some(result)) => result?,
+                Ok(None) => return Ok(()),
+                // On a slow link, one part of a file can take longer than the client waits.
+                Err(_) if external_storage::sent_bytes() > sent => range::report_progress(&call).await?,
+                Err(_) => {}
+            }
         }
-        Ok(())
     }
 }

@@ -16,7 +16,7 @@ use crate::state::backup_metrics::Tracked;
 use crate::state::metrics::count;
 
 /// The shortest time between two signs of progress.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Copies `part`, or reports the locks or the region error that prevent it.
 ///
@@ -68,12 +68,20 @@ async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
             send(call, upload.into_response(Some(cut.clone()))).await?;
             range.start_key = cut;
             upload = PieceUpload::new(call, &read.region, range.clone());
-        } else if call.reported_at.get().is_some_and(|at| executor::now().since(at) >= REPORT_INTERVAL) {
-            call.reported_at.set(Some(executor::now()));
-            send(call, BackupResponse { start_key: "\0".into(), end_key: "\0".into(), ..Default::default() }).await?;
+        } else {
+            report_progress(call).await?;
         }
         (scanner, batch) = next;
     }
+}
+
+/// Sends an empty range as a sign of progress, if the client has asked for those and has had none for a while.
+pub(super) async fn report_progress(call: &Call<'_>) -> Result<(), BackupError> {
+    if call.reported_at.get().is_none_or(|at| executor::now().since(at) < REPORT_INTERVAL) {
+        return Ok(());
+    }
+    call.reported_at.set(Some(executor::now()));
+    send(call, BackupResponse { start_key: "\0".into(), end_key: "\0".into(), ..Default::default() }).await
 }
 
 async fn send(call: &Call<'_>, response: BackupResponse) -> Result<(), BackupError> {

@@ -9,6 +9,7 @@ pub(super) fn answer(state: &mut State, request: &Request) -> Response {
     let done = |is_done: bool, refusal: u16| Response::new(if is_done { 201 } else { refusal }, "");
     match (request.method(), request.query("comp").as_deref()) {
         _ if request.header("x-ms-version").is_none() => Response::new(400, ""),
+        ("PUT" | "DELETE", _) if state.retains(key) => Response::new(409, "<Code>BlobImmutableDueToPolicy</Code>"),
         ("GET", Some("list")) => list(state, request),
         ("GET" | "HEAD", None) => state.read(key, request, &mark_header),
         ("PUT", None) => {

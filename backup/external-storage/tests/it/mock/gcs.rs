@@ -28,18 +28,25 @@ pub(super) fn answer(state: &mut State, request: &Request) -> Response {
             }
             _ => state.read(key, request, "x-mark").with("x-goog-generation", &state.objects.len().to_string()),
         },
+        ("DELETE", Some(key), _) if state.retains(key) => retained(),
         ("DELETE", Some(key), _) => done(state.objects.remove(key).is_some(), 404),
         ("POST", None, Some("multipart")) => {
             let lines: Vec<_> = request.body.splitn(8, |byte| *byte == b'\n').collect();
             let metadata: Value = serde_json::from_slice(lines[3]).expect("metadata");
             let data = lines[7][..lines[7].len() - lines[0].len() - "\r\n--\n".len()].to_vec();
             state.requests.last_mut().expect("this request").push_str(&metadata.to_string().to_lowercase());
+            if state.retains(&text(&metadata["name"])) {
+                return retained();
+            }
             let may_replace = request.query("ifGenerationMatch").is_none();
             done(state.write(&text(&metadata["name"]), data, &text(&metadata["metadata"][MARK]), may_replace), 412)
         }
         ("POST", None, Some("resumable")) => {
             let metadata = request.json();
             state.requests.last_mut().expect("this request").push_str(&metadata.to_string().to_lowercase());
+            if state.retains(&text(&metadata["name"])) {
+                return retained();
+            }
             state.upload = Some(Upload {
                 key: text(&metadata["name"]),
                 mark: text(&metadata["metadata"][MARK]),
@@ -53,10 +60,18 @@ pub(super) fn answer(state: &mut State, request: &Request) -> Response {
     }
 }
 
+fn retained() -> Response {
+    Response::json(403, json!({ "error": { "errors": [{ "reason": "retentionPolicyNotMet" }] } }))
+}
+
 fn append(state: &mut State, request: &Request) -> Response {
     let range = request.header("content-range").and_then(|range| range.strip_prefix("bytes ")).expect("a range");
     let numbers: Vec<Option<usize>> = range.split(['-', '/']).map(|number| number.parse().ok()).collect();
     let stored = state.upload.as_mut().expect("an open upload").parts.entry(String::new()).or_default();
+    if stored.is_empty() && state.quirks.dropped_parts > 0 {
+        state.quirks.dropped_parts -= 1;
+        return Response::new(308, "");
+    }
     let new = &request.body[stored.len() - numbers[0].expect("a start")..];
     stored.extend_from_slice(&new[..new.len().min(KEPT_BYTES_MAX)]);
     if numbers[2] != Some(stored.len()) {

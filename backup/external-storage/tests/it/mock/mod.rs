@@ -34,6 +34,8 @@ pub(crate) enum Provider {
 pub(crate) enum Fault {
     /// It gets this status.
     Throttle(u16),
+    /// It gets this status and this body, unless its response has none.
+    Refuse(u16, &'static str),
     /// It takes effect, and the connection closes. Only for writes.
     LoseAnswer,
 }
@@ -72,7 +74,21 @@ pub(crate) struct State {
     pub(crate) refused_tokens: usize,
     /// The address of the server that has the objects.
     pub(crate) emulator: Option<String>,
+    pub(crate) quirks: Quirks,
     is_retry: bool,
+}
+
+/// What the documentation of a provider, or of a compatible server, allows.
+#[derive(Default)]
+pub(crate) struct Quirks {
+    /// S3 refuses a conditional put with this status.
+    pub(crate) refuses_conditions: Option<u16>,
+    /// S3 takes data only with a checksum. Google and Azure neither replace nor delete an object.
+    pub(crate) has_retention: bool,
+    /// Listings have the order of the reversed names.
+    pub(crate) is_unsorted: bool,
+    /// So many parts of Google's uploads are dropped.
+    pub(crate) dropped_parts: usize,
 }
 
 pub(crate) struct Mock {
@@ -131,12 +147,19 @@ impl State {
         let is_spared =
             self.emulator.is_some() && request.header("content-range").is_some_and(|range| range.ends_with('*'));
         let is_write = !matches!(request.method(), "GET" | "HEAD") && !is_spared;
-        let fault = self.fault.filter(|fault| !self.is_retry && (is_write || *fault != Fault::LoseAnswer));
+        let fault = self.fault.filter(|fault| match fault {
+            _ if self.is_retry => false,
+            Fault::Throttle(_) => true,
+            Fault::Refuse(..) => request.method() != "HEAD",
+            Fault::LoseAnswer => is_write,
+        });
         (self.is_retry, self.faults) = (fault.is_some(), self.faults + usize::from(fault.is_some()));
         let mut response = if let Some((_, status)) = self.failure.filter(|(text, _)| head.contains(text)) {
             Response::new(status, format!("<Code>Refused</Code>{head}")).encode(&request)
         } else if let Some(Fault::Throttle(status)) = fault {
             Response::new(status, "<Code>SlowDown</Code>").encode(&request)
+        } else if let Some(Fault::Refuse(status, body)) = fault {
+            Response::new(status, body).encode(&request)
         } else if !self.accepts_token(&request) {
             self.refused_tokens += 1;
             Response::new(if provider == Provider::S3 { 400 } else { 401 }, "<Code>ExpiredToken</Code>")
@@ -179,9 +202,12 @@ impl State {
 
     /// Returns the keys and sizes from the key `first` on, and the first key of the next page.
     fn page(&self, prefix: Option<String>, first: Option<String>) -> (Vec<(&str, usize)>, Option<&str>) {
-        let objects =
-            self.objects.range(first.unwrap_or_default()..).map(|(key, object)| (key.as_str(), object.data.len()));
-        let mut objects = objects.filter(|(key, _)| key.starts_with(prefix.as_deref().unwrap_or("")));
+        let rank = |key: &str| if self.quirks.is_unsorted { key.chars().rev().collect() } else { key.to_owned() };
+        let (prefix, first) = (prefix.unwrap_or_default(), rank(&first.unwrap_or_default()));
+        let mut objects = Vec::from_iter(self.objects.iter().map(|(key, object)| (key.as_str(), object.data.len())));
+        objects.retain(|(key, _)| key.starts_with(&prefix) && rank(key) >= first);
+        objects.sort_by_cached_key(|(key, _)| rank(key));
+        let mut objects = objects.into_iter();
         (objects.by_ref().take(PAGE_ENTRIES).collect(), objects.next().map(|(key, _)| key))
     }
 
@@ -202,6 +228,10 @@ impl State {
             }
         };
         response.with(mark_header, mark)
+    }
+
+    fn retains(&self, key: &str) -> bool {
+        self.quirks.has_retention && self.objects.contains_key(key)
     }
 
     /// Returns `false` if the object exists and `may_replace` is not set.

@@ -10,6 +10,12 @@ pub(super) fn answer(state: &mut State, request: &Request) -> Response {
     let (key, mark) = (path.trim_start_matches("/bucket/"), request.header(&mark_header).unwrap_or_default());
     let done = |is_done: bool, refusal: u16, body: &str| Response::new(if is_done { 200 } else { refusal }, body);
     match (request.method(), request.query("uploadId").is_some()) {
+        ("PUT", _) if state.quirks.has_retention && request.header("x-amz-checksum-sha256").is_none() => {
+            Response::new(400, "<Code>InvalidRequest</Code>")
+        }
+        ("PUT", _) if let Some(status) = request.header("if-none-match").and(state.quirks.refuses_conditions) => {
+            Response::new(status, "<Code>NotImplemented</Code>")
+        }
         ("GET", _) if request.query("list-type").is_some() => list(state, request),
         ("GET" | "HEAD", _) => state.read(key, request, &mark_header),
         ("POST", false) if request.query("uploads").is_some() => {
