@@ -1,11 +1,13 @@
 //! Monitors free disk space for all cores and for PD, and decides when to create and release the reserve files.
 
+use std::collections::VecDeque;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use base::Instant;
 use shard::{CoreHost, DiskUsage};
 
 use crate::config::DiskConfig;
@@ -21,6 +23,25 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FAST_POLL_BYTES: u64 = 2 << 30;
 /// The default reserved space, unless it exceeds a twentieth of the disk.
 const RESERVE_BYTES: u64 = 5 << 30;
+/// Imports leave half of the reserved space again to the writes of clients, but at most this much.
+const IMPORT_MARGIN_BYTES: u64 = 1 << 30;
+/// How long staged bytes may take to show in a poll. With a configured capacity, they do so only after their ingestion.
+const STAGING_LAG: Duration = Duration::from_secs(5);
+
+/// The bytes that imports had staged at the recent polls, oldest first.
+#[derive(Default)]
+struct StagingHistory(VecDeque<(Instant, u64)>);
+
+impl StagingHistory {
+    /// Returns the total of `staged` bytes up to which imports may go on.
+    fn limit(&mut self, staged: u64, report: DiskReport, unflushed: u64) -> u64 {
+        let now = executor::now();
+        self.0.push_back((now, staged));
+        while self.0.pop_front_if(|(at, _)| now.since(*at) > STAGING_LAG).is_some() {}
+        let kept = report.reserve.saturating_add(IMPORT_MARGIN_BYTES.min(report.reserve / 2)).saturating_add(unflushed);
+        self.0[0].1 + report.space.available.saturating_sub(kept)
+    }
+}
 
 /// Returns the space to keep free. The default covers twice the replay caps of all shards, if that is within a tenth of
 /// `capacity`. That leaves room for one flush of each shard, and for the compaction of its output.
@@ -112,6 +133,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
     let (gauge, config) = (&host.node.resources.disk, &node.config);
     let (mut data, mut logs) = (Disk::new(&config.data_dir), node.log_disk.get().map(|dir| Disk::new(dir)));
+    let mut staging = StagingHistory::default();
     loop {
         let data_space = query_space(data.dir).await;
         let log_space = match &logs {
@@ -138,6 +160,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         }
         gauge.set(usage);
         if let Some(report) = data_report {
+            gauge.limit_staged(staging.limit(gauge.staged_bytes(), report, unflushed));
             data.keep_reserve(config, report, data_before, unflushed).await;
         }
         if let Some((logs, report)) = logs.as_mut().zip(log_report) {

@@ -18,6 +18,8 @@ class Bucket(ThreadingHTTPServer):
         self.files, self.requests, self.access_key = {}, Counter(), "one"
         # The next put takes effect, and is answered with a server error.
         self.fails_next_put = False
+        # No file is replaced or deleted, as under Google's Bucket Lock.
+        self.retains = False
 
     def __enter__(self):
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -78,6 +80,8 @@ class Request(BaseHTTPRequestHandler):
             return 403, b""
         if "list-type" in query:
             return 200, self.server.listing(query).encode()
+        if self.server.retains and (self.command in ("POST", "DELETE") or (self.command == "PUT" and name in files)):
+            return 403, b""
         if self.command == "PUT":
             if self.headers["If-None-Match"] and name in files:
                 return 412, b""
