@@ -78,7 +78,7 @@ impl DiskUsage {
 }
 
 /// The node's disk usage, shared by all cores. Core 0 polls the disk and updates it.
-#[derive(Debug, smart_default::SmartDefault)]
+#[derive(Debug, Default)]
 pub struct DiskGauge {
     usage: AtomicU8,
     /// Whether `append_quota` applies. Otherwise the cores share no counter.
@@ -88,11 +88,6 @@ pub struct DiskGauge {
     unflushed: AtomicU64,
     /// The bytes of transactional deletes that were admitted since the disk became exhausted.
     delete_bytes: AtomicU64,
-    /// The bytes that imports have staged since the start.
-    staged_bytes: AtomicU64,
-    /// They stop when `staged_bytes` reaches this.
-    #[default(AtomicU64::new(u64::MAX))]
-    staged_bytes_max: AtomicU64,
 }
 
 impl DiskGauge {
@@ -147,26 +142,6 @@ impl DiskGauge {
     pub fn admit_txn_deletes(&self, bytes: u64) -> bool {
         self.usage() < DiskUsage::Exhausted
             || self.delete_bytes.fetch_add(bytes, Ordering::Relaxed) < EXHAUSTED_DELETE_BYTES
-    }
-
-    /// Returns the bytes that imports have staged since the start.
-    pub fn staged_bytes(&self) -> u64 {
-        self.staged_bytes.load(Ordering::Relaxed)
-    }
-
-    /// Counts bytes that an import stages.
-    pub fn add_staged(&self, bytes: u64) {
-        self.staged_bytes.fetch_add(bytes, Ordering::Relaxed);
-    }
-
-    /// Lets imports stage until [`staged_bytes`](Self::staged_bytes) reaches `bytes`.
-    pub fn limit_staged(&self, bytes: u64) {
-        self.staged_bytes_max.store(bytes, Ordering::Relaxed);
-    }
-
-    /// Returns whether imports may stage more. They stop before the writes of clients would be refused.
-    pub fn admits_imports(&self) -> bool {
-        self.usage() == DiskUsage::Normal && self.staged_bytes() < self.staged_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Returns the bytes in memtables and logs that flushes have yet to write to SSTs.

@@ -15,7 +15,7 @@ use proto::kvrpcpb::{ApiVersion, Context};
 use proto::metapb;
 use proto::rpc::{Inbound, Status, decode};
 use shard::staging::{StagingError, StagingWriter, check_identity};
-use shard::{ApiMode, NodeResources};
+use shard::{ApiMode, DiskUsage, NodeResources};
 
 use crate::import::Importer;
 use crate::request::DECODED_ON_CORE_MAX;
@@ -31,9 +31,6 @@ const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A silent stream is closed after this long, which is Lightning's limit for a whole stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Staged bytes are counted in steps of this size, because all streams share the counter.
-const COUNTED_BYTES_MIN: u64 = 64 << 10;
-
 /// The files of one stream while they are written.
 pub(super) struct Stager {
     writer: StagingWriter,
@@ -41,8 +38,6 @@ pub(super) struct Stager {
     /// The first bytes that keys may have; `None` for any.
     key_modes: Option<&'static [u8]>,
     background: Option<Arc<BackgroundLimit>>,
-    /// The staged bytes that the disk's gauge does not know of yet.
-    uncounted_bytes: u64,
 }
 
 impl Stager {
@@ -85,7 +80,7 @@ impl Stager {
         let staging = resources.staging.clone();
         let start = move || StagingWriter::new(staging, engine, config, region, &uuid);
         let writer = executor::blocking(Class::Background, start).await.map_err(to_status)?;
-        Ok(Stager { writer, resources, key_modes, background: None, uncounted_bytes: 0 })
+        Ok(Stager { writer, resources, key_modes, background: None })
     }
 
     /// Applies one of `limits`, if `context` is that of a background task.
@@ -151,10 +146,6 @@ impl Stager {
         check_key_mode(self.key_modes, key)?;
         // One call of `run` may rewrite a whole uploaded file.
         check_space(&self.resources)?;
-        self.uncounted_bytes += (key.len() + value.len()) as u64;
-        if self.uncounted_bytes >= COUNTED_BYTES_MIN {
-            self.resources.disk.add_staged(std::mem::take(&mut self.uncounted_bytes));
-        }
         self.writer.put(cf, key, value)
     }
 
@@ -238,8 +229,10 @@ async fn region_at_epoch(importer: &Importer, meta: &SstMeta) -> Result<(Arc<met
 }
 
 fn check_space(resources: &NodeResources) -> Result<(), StagingError> {
-    let refusal = || EngineError::NoSpace("the disk is almost full, and the rest is kept for other writes".into());
-    if resources.disk.admits_imports() { Ok(()) } else { Err(refusal().into()) }
+    match resources.disk.usage() {
+        DiskUsage::Normal => Ok(()),
+        _ => Err(EngineError::NoSpace("the disk is full or almost full".into()).into()),
+    }
 }
 
 pub(super) fn to_status(error: StagingError) -> Status {

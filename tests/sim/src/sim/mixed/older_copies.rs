@@ -101,7 +101,7 @@ impl Cluster {
         self.cut_power(index);
         let mut mixed = engines.copy(false);
         mixed.extend(copies[index].remove_entry(&shard).filter(|_| mixed.contains_key(&shard)));
-        let current = engines.replace(mixed);
+        let current = engines.replace(mixed).remove_entry(&shard);
         engines.set_detached_files(true);
         self.restart_node(index);
         let serves = || self.nodes[index].serving_store.load(Ordering::Relaxed) != 0;
@@ -113,7 +113,10 @@ impl Cluster {
         if is_stuck || !self.sim.running(node) {
             base::rare::reached("older engine refused");
             self.cut_power(index);
-            engines.replace(current);
+            // The other shards have gone on meanwhile.
+            let mut all = engines.copy(false);
+            all.extend(current);
+            engines.replace(all);
             self.restart_node(index);
         } else if self.ident(index).is_some_and(|ident| ident.lost_entries) {
             self.is_log_corrupted.set(true);
