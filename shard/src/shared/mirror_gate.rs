@@ -105,6 +105,10 @@ impl MirrorView {
         if self.is_standby() && frontier == 0 {
             let text = "this cluster is a standby without a complete copy; see `basalt mirror status`";
             return Err(ReadRefusal::Incomplete(text.into(), self.read_at));
+        } else if self.is_standby() && ts == u64::MAX {
+            return Err(ReadRefusal::NotYet(
+                "the node has lost PD, and does not know this standby's latest data".into(),
+            ));
         } else if self.is_standby() && ts > frontier {
             return Err(ReadRefusal::NotYet(format!(
                 "this standby has the data up to {frontier}, and not yet at {ts}"
@@ -172,10 +176,11 @@ impl MirrorGate {
     }
 
     /// Returns the timestamp of the data that a read at `ts` gets. On a standby, the latest data is that of the frontier.
+    /// After its lease, the node cannot tell whether the cluster has opened and has later data, so such a read is refused.
     #[inline]
     pub fn read_ts(&self, ts: TimeStamp) -> TimeStamp {
         match self.view() {
-            Some(view) if ts.is_max() && view.is_standby() => TimeStamp(view.frontier),
+            Some(view) if ts.is_max() && view.is_standby() && view.is_current() => TimeStamp(view.frontier),
             Some(view) => view.skipped_around(ts.0).map_or(ts, |(start, _)| TimeStamp(start)),
             None => ts,
         }

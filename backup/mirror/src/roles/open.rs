@@ -9,8 +9,6 @@ use serde_json::json;
 use super::tikv_guards::suspend_imports;
 use crate::{Result, Side};
 
-/// How long the stores get to learn of their new role. One that does not respond polls for it.
-const PUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// A TiKV renews its cached timestamps for raw writes within this time.
 const TIKV_RENEWAL: Duration = Duration::from_secs(1);
 
@@ -40,7 +38,8 @@ pub(crate) async fn open(
         .await?;
     // The hold of the standby is still in force, and the next `run` renews it.
     let held_at = if standby.is_tikv { opened_at } else { demoted.frontier };
-    drop(join(standby.reload_all(&opened, PUSH_TIMEOUT), standby.hold_gc(held_at, opened.gc_hold_s)).await);
+    // A store that still takes itself for a standby would miss the last commits in its reads of the latest data.
+    drop(join(standby.announce(&opened), standby.hold_gc(held_at, opened.gc_hold_s)).await);
     if standby.is_tikv && standby.has_mirror_pd().await? {
         executor::sleep(TIKV_RENEWAL).await;
     }

@@ -1,7 +1,6 @@
 //! Takes a cluster through [`MirrorRole::Rewinding`] to its next role.
 
 use std::cell::RefCell;
-use std::time::Duration;
 
 use backup::{Progress, Unit};
 use client::{KeyRange, Region};
@@ -15,7 +14,6 @@ use crate::{Result, Side, keys};
 const REGIONS_AT_ONCE: usize = 128;
 /// The most ranges that a record lists. More are joined with their neighbours.
 const RANGES_MAX: usize = 64;
-const PUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a rewind has done.
 #[derive(Clone, Debug, Default)]
@@ -165,5 +163,5 @@ async fn become_writable(side: &Side, seen: &MirrorRecord, rewound: &Rewound, us
     if role == MirrorRole::Independent {
         side.release_gc().await?;
     }
-    side.reload_all(&opened, PUSH_TIMEOUT).await.map(drop)
+    side.announce(&MirrorRecord { awaits_stores: false, ..opened }).await.map(drop)
 }

@@ -103,10 +103,16 @@ fn reads_within_a_skipped_interval_move_to_its_start_also_after_a_switch() {
 }
 
 #[test]
-fn only_a_fenced_node_stops_reading_when_its_lease_ends() {
+fn only_a_fenced_node_stops_reading_at_a_timestamp_when_its_lease_ends() {
     let expired = |access| gate(MirrorView { read_at: Instant(0), ..view(access) });
     assert_eq!(ALL.map(|access| verdict(&expired(access), FRONTIER)), ["served", "not yet", "served", "served"]);
     assert_eq!(verdict(&gate(view(Access::Fenced)), FRONTIER + 1), "served");
+}
+
+#[test]
+fn a_standby_reads_the_latest_data_only_during_its_lease() {
+    let expired = gate(MirrorView { read_at: Instant(0), ..view(Access::Standby) });
+    assert_eq!(verdict(&expired, expired.read_ts(TimeStamp::MAX).0), "not yet");
 }
 
 #[test]
