@@ -25,20 +25,20 @@ const FAST_POLL_BYTES: u64 = 2 << 30;
 const RESERVE_BYTES: u64 = 5 << 30;
 /// Imports leave half of the reserved space again to the writes of clients, but at most this much.
 const IMPORT_MARGIN_BYTES: u64 = 1 << 30;
-/// How long staged bytes may take to show in a poll. With a configured capacity, they do so only after their ingestion.
-const STAGING_LAG: Duration = Duration::from_secs(5);
+/// How long the bytes of a staged or ingested file may take to show in a poll.
+const STAGING_LAG: Duration = Duration::from_secs(3);
 
 /// The bytes that imports had staged at the recent polls, oldest first.
 #[derive(Default)]
 struct StagingHistory(VecDeque<(Instant, u64)>);
 
 impl StagingHistory {
-    /// Returns the total of `staged` bytes up to which imports may go on.
-    fn limit(&mut self, staged: u64, report: DiskReport, unflushed: u64) -> u64 {
+    /// Returns the total of `staged` bytes up to which imports may go on. `unseen` bytes count as used.
+    fn limit(&mut self, staged: u64, report: DiskReport, unseen: u64) -> u64 {
         let now = executor::now();
         self.0.push_back((now, staged));
         while self.0.pop_front_if(|(at, _)| now.since(*at) > STAGING_LAG).is_some() {}
-        let kept = report.reserve.saturating_add(IMPORT_MARGIN_BYTES.min(report.reserve / 2)).saturating_add(unflushed);
+        let kept = report.reserve.saturating_add(IMPORT_MARGIN_BYTES.min(report.reserve / 2)).saturating_add(unseen);
         self.0[0].1 + report.space.available.saturating_sub(kept)
     }
 }
@@ -133,7 +133,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
     let (gauge, config) = (&host.node.resources.disk, &node.config);
     let (mut data, mut logs) = (Disk::new(&config.data_dir), node.log_disk.get().map(|dir| Disk::new(dir)));
-    let mut staging = StagingHistory::default();
+    let (room, mut staging) = (&host.node.resources.staging.room, StagingHistory::default());
     loop {
         let data_space = query_space(data.dir).await;
         let log_space = match &logs {
@@ -160,7 +160,9 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         }
         gauge.set(usage);
         if let Some(report) = data_report {
-            gauge.limit_staged(staging.limit(gauge.staged_bytes(), report, unflushed));
+            // A configured capacity counts only the engines and the logs.
+            let unseen = if limits.capacity_bytes > 0 { room.held_bytes() } else { 0 };
+            room.limit(staging.limit(room.written_bytes(), report, unflushed + unseen));
             data.keep_reserve(config, report, data_before, unflushed).await;
         }
         if let Some((logs, report)) = logs.as_mut().zip(log_report) {

@@ -19,12 +19,15 @@ use executor::Class;
 use pd_client::PdClient;
 use raftlog::LogConfig;
 use shard::InjectedBug;
+use shard::staging::Staging;
 
 use crate::ident::ShardMark;
 use crate::{EngineSource, Node, NodeError, NodeIdent, posted_marks, shard_dir};
 
 /// How often changed marks are saved. After a crash, they reveal no loss of the writes of this last period.
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// The same while files are imported.
+const IMPORT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a stop waits for a stalled disk to save them, and for PD.
 const STOP_WAIT: Duration = Duration::from_secs(1);
 /// How long PD may delay the next save.
@@ -99,15 +102,24 @@ impl Inventory {
     }
 
     /// Saves and posts the marks whenever they have changed, until it is cancelled. `ident` is that of this start.
-    pub(crate) async fn keep_saved(mut self, node: Arc<Node>, pd: PdClient, ident: NodeIdent) {
-        let mut saved = Vec::new();
+    ///
+    /// The files of an import are kept until the marks cover it, since no log can redo it.
+    pub(crate) async fn keep_saved(mut self, node: Arc<Node>, staging: Arc<Staging>, pd: PdClient, ident: NodeIdent) {
+        let (mut saved, mut due) = (Vec::new(), executor::now() + SAVE_INTERVAL);
         loop {
-            executor::sleep(SAVE_INTERVAL).await;
+            let spent = staging.take_spent();
+            if spent.is_none() && executor::now() < due {
+                executor::sleep(IMPORT_POLL_INTERVAL).await;
+                continue;
+            }
             self.follow_engines(&node).await;
             let marks = self.marks();
             if marks != saved && save_and_post(&node, &pd, &ident, &marks).await {
                 saved = marks;
             }
+            drop(spent);
+            due = executor::now() + SAVE_INTERVAL;
+            executor::sleep(IMPORT_POLL_INTERVAL).await;
         }
     }
 

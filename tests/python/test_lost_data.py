@@ -268,3 +268,16 @@ def test_an_engine_from_before_an_import_and_a_split_is_refused(launch):
     (node.data / "node.json").write_text(json.dumps(before))
     with pytest.raises(Refused, match="engine is an older copy"):
         node.start()
+
+
+def test_the_files_of_an_import_stay_until_an_older_engine_is_refused(launch):
+    cluster, [node] = launch(1)
+    put_back, client = node.copy("shard-000/engine"), cluster.client(b"")
+    meta = new_file(client)
+    stage(cluster.stores, meta, sst.RawWriteBatch(pairs=pairs(b"a", LARGE)))
+    assert ingest(client, meta).result() == sst.IngestResponse()
+    wait_for("the files to go", lambda: not any((node.data / "import").iterdir()))
+    node.server.kill()
+    put_back()
+    with pytest.raises(Refused, match="engine is an older copy"):
+        node.start()

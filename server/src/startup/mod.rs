@@ -152,7 +152,12 @@ async fn serve(
         spawn_background(balance::run_migrations(coordinator.clone())),
         spawn_background(upgrader.follow_stores()),
         spawn_background(crate::drain::remove_surplus_shards(node.clone(), coordinator.clone(), ident.shards)),
-        spawn_background(inventory.clone().keep_saved(node.clone(), pd.clone(), ident.clone())),
+        spawn_background(inventory.clone().keep_saved(
+            node.clone(),
+            host.node.resources.staging.clone(),
+            pd.clone(),
+            ident.clone(),
+        )),
         spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
         spawn_background(crate::pd::resource_groups::follow(node.clone(), coordinator.clone())),
         spawn_background(unsafe_recovery::run(coordinator.clone())),

@@ -8,6 +8,7 @@ mod downloads;
 mod expiry;
 mod manifest;
 mod parts;
+mod room;
 mod store;
 mod switches;
 mod writer;
@@ -23,8 +24,9 @@ use proto::metapb::RegionEpoch;
 pub use downloads::Downloads;
 pub(crate) use expiry::align_expiry;
 pub(crate) use parts::Parts;
+pub use room::Room;
 pub(crate) use store::{IdleFile, StagedFile};
-pub use store::{Staging, StagingPath};
+pub use store::{SpentFiles, Staging, StagingPath};
 pub use switches::ImportSwitches;
 pub use writer::StagingWriter;
 

@@ -17,10 +17,13 @@ use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 
 use crate::staging::manifest::{Manifest, decode_pairs};
-use crate::staging::{FileId, StagingError};
+use crate::staging::{FileId, Room, StagingError};
 
 pub(super) const MANIFEST: &str = "manifest";
 pub(super) const SST: &str = "sst";
+
+/// What a writer buffers by default.
+const UNWRITTEN_BYTES: usize = 4 << 20;
 
 /// The paths that wait to be deleted.
 type Trash = Arc<Mutex<Vec<PathBuf>>>;
@@ -31,9 +34,19 @@ pub struct StagingPath {
     pub(super) number: u64,
     path: PathBuf,
     trash: Trash,
+    room: Arc<Room>,
+    /// What `room` has counted for it.
+    bytes: u64,
 }
 
 impl StagingPath {
+    /// Records that the file has grown to `bytes`.
+    pub(super) fn grow_to(&mut self, bytes: u64) {
+        let added = bytes.saturating_sub(self.bytes);
+        self.room.take(added);
+        self.bytes += added;
+    }
+
     /// Returns the file's path.
     pub fn path(&self) -> &Path {
         &self.path
@@ -42,6 +55,7 @@ impl StagingPath {
 
 impl Drop for StagingPath {
     fn drop(&mut self) {
+        self.room.release(self.bytes);
         lock(&self.trash).push(std::mem::take(&mut self.path));
     }
 }
@@ -83,6 +97,10 @@ impl StagedFile {
     }
 }
 
+/// Files that were ingested, and that no request finds any more. They are deleted once this is dropped.
+#[derive(Default)]
+pub struct SpentFiles(Vec<Arc<StagedFile>>);
+
 /// A staged file that no request has used for a while.
 pub(crate) struct IdleFile {
     pub(crate) id: FileId,
@@ -112,6 +130,10 @@ pub struct Staging {
     last_number: AtomicU64,
     slots: Mutex<Slots>,
     trash: Trash,
+    /// The space of the SSTs.
+    pub room: Arc<Room>,
+    /// The files that were ingested; `None` while nothing [takes](Self::take_spent) them.
+    spent: Mutex<Option<SpentFiles>>,
     /// The number of open writers.
     pub(super) writers: AtomicUsize,
     /// When the collector may run next; `None` while it runs.
@@ -172,7 +194,7 @@ impl Staging {
     }
 
     fn own(&self, number: u64, path: PathBuf) -> StagingPath {
-        StagingPath { number, path, trash: self.trash.clone() }
+        StagingPath { number, path, trash: self.trash.clone(), room: self.room.clone(), bytes: 0 }
     }
 
     pub(super) fn insert(&self, file: StagedFile, promised_after: Option<u64>) {
@@ -217,10 +239,25 @@ impl Staging {
     /// those that no entry can name.
     pub(crate) fn release(&self, ssts: &[SstMeta], applied: Option<u64>) {
         let is_unused = |slot: &Slot| slot.promised_after.is_none() || slot.promised_after < applied;
-        let mut slots = lock(&self.slots);
+        let (mut slots, mut files) = (lock(&self.slots), Vec::new());
         for id in ssts.iter().filter_map(|meta| FileId::of(meta).ok()) {
-            slots.extract_if(copies(id), |_, slot| is_unused(slot)).for_each(drop);
+            files.extend(slots.extract_if(copies(id), |_, slot| is_unused(slot)).map(|(_, slot)| slot.file));
         }
+        drop(slots);
+        if let Some(spent) = lock(&self.spent).as_mut().filter(|_| applied.is_some()) {
+            spent.0.append(&mut files);
+        }
+    }
+
+    /// Returns the files that were ingested since the last call, if there are any. The caller keeps them until a start
+    /// would refuse an engine without them, because such an engine ingests them again.
+    pub fn take_spent(&self) -> Option<SpentFiles> {
+        lock(&self.spent).replace(SpentFiles::default()).filter(|spent| !spent.0.is_empty())
+    }
+
+    /// Returns whether the open writers may go on. Each may add a buffer that the disk has not seen yet.
+    pub fn has_room(&self) -> bool {
+        self.room.fits((self.writers.load(Ordering::Relaxed) * UNWRITTEN_BYTES) as u64)
     }
 
     /// Deletes the staged files of `ssts`, unless a Raft entry may name them.

@@ -205,7 +205,7 @@ impl CfWriter {
         is_full: impl FnOnce(ExternalSstInfo) -> bool,
     ) -> Result<Bytes, StagingError> {
         let encoded = Bytes::from(std::mem::take(&mut self.buffer));
-        let (mut builder, sst) = match self.open.take() {
+        let (mut builder, mut sst) = match self.open.take() {
             Some(open) => open,
             None if encoded.is_empty() => return Ok(encoded),
             None => {
@@ -214,7 +214,9 @@ impl CfWriter {
             }
         };
         self.checksum = crc32c::crc32c_append(self.checksum, &encoded);
-        if is_full(builder.append(decode_pairs(&encoded))?) {
+        let info = builder.append(decode_pairs(&encoded))?;
+        sst.grow_to(info.file_bytes);
+        if is_full(info) {
             builder.finish()?;
             let checksum = engine.external_checksum(sst.path())?;
             self.ssts.push((sst, checksum));

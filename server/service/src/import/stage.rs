@@ -31,6 +31,10 @@ const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A silent stream is closed after this long, which is Lightning's limit for a whole stream.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
+/// Longer than the bytes of an ingested file count twice.
+const ROOM_WAIT: Duration = Duration::from_secs(5);
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The files of one stream while they are written.
 pub(super) struct Stager {
     writer: StagingWriter,
@@ -118,7 +122,7 @@ impl Stager {
         if let Some(limit) = &self.background {
             wait_for_limit(limit, || false).await;
         }
-        check_space(&self.resources).map_err(to_status)?;
+        self.wait_for_room().await?;
         let work = charged(self.background.clone(), move || work(&mut self).map(|output| (self, output)));
         executor::blocking(Class::Background, work).await.0.map_err(to_status)
     }
@@ -136,9 +140,22 @@ impl Stager {
         Ok(self)
     }
 
-    /// Fails if the disk is full or almost full.
-    pub(super) fn check_space(&self) -> Result<(), StagingError> {
-        check_space(&self.resources)
+    /// Waits while the recent imports may have used up the room, which ends above that of other writes.
+    ///
+    /// # Errors
+    /// They have, or the disk is almost full.
+    pub(super) async fn wait_for_room(&self) -> Result<(), Status> {
+        let mut deadline = None;
+        loop {
+            check_space(&self.resources).map_err(to_status)?;
+            if self.resources.staging.has_room() {
+                return Ok(());
+            } else if executor::now() >= *deadline.get_or_insert(executor::now() + ROOM_WAIT) {
+                let why = "the rest of the disk is kept for the writes of clients";
+                return Err(to_status(EngineError::NoSpace(why.into()).into()));
+            }
+            executor::sleep(ROOM_POLL_INTERVAL).await;
+        }
     }
 
     /// Adds a pair in its stored form, without the `z` prefix. Blocks.
