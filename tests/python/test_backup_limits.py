@@ -13,6 +13,11 @@ from client.s3 import Bucket
 from test_log_backup import logged_moment
 
 MIB = 1 << 20
+SMALL = """
+raftstore.capacity = "64MiB"
+storage.reserve-space = "16MiB"
+basalt.log-segment-size = "512KiB"
+"""
 
 
 @pytest.fixture(scope="module")
@@ -59,9 +64,10 @@ def test_a_log_advances_and_restores_without_replacing_a_file(start, bucket):
         succeeds(cluster, "backup", "-s", bucket.url("full"))
         for pair in later.items():
             write(cluster, dict([pair]))
-            logged_moment(cluster)
+            moment = logged_moment(cluster)
         succeeds(cluster, "backup", "log", "update", "-s", log)
         succeeds(cluster, "backup", "log", "stop")
+    assert "cannot delete" in fails(None, "backup", "log", "truncate", "-s", log, "--until", moment)
     assert sum(name.startswith("log/v1/basalt/at-") for name in bucket.files) in (1, 2)
     with start("retained-log-target") as target:
         succeeds(target, "restore", "-s", bucket.url("full"), "--log", log, "--to", "latest")
@@ -71,15 +77,19 @@ def test_a_log_advances_and_restores_without_replacing_a_file(start, bucket):
 def test_a_restore_that_does_not_fit_leaves_room_for_other_writes(cluster, start, key, tmp_path):
     fill(cluster, key, 8, 8, MIB)
     succeeds(cluster, "backup", "-s", tmp_path, *within(key))
-    config = """
-        raftstore.capacity = "64MiB"
-        storage.reserve-space = "16MiB"
-        basalt.log-segment-size = "512KiB"
-    """
-    with start("small-target", config=config) as target:
+    with start("small-target", config=SMALL) as target:
         assert "DiskSpaceNotEnough" in fails(target, "restore", "-s", tmp_path)
         # The disk's level follows the ingested files within seconds.
         for number in range(10):
             time.sleep(0.5)
             answer = target.client(b"").ask(prewrite(target.timestamps(1), put(b"!%d" % number)))
             assert answer == kv.PrewriteResponse()
+
+
+def test_a_restore_that_fits_when_it_is_compressed_is_not_refused(cluster, start, key, tmp_path):
+    pairs = {key + b"%03d" % number: bytes(MIB) for number in range(80)}
+    write(cluster, pairs)
+    succeeds(cluster, "backup", "-s", tmp_path, *within(key))
+    with start("compressing-target", config=SMALL) as target:
+        summary = succeeds(target, "restore", "-s", tmp_path)
+        assert summary["verified_ranges"] == summary["ranges"] > 0

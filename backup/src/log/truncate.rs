@@ -4,6 +4,7 @@ use backup_log::{CHECKPOINT_DIR, FlushId, GAPS_DIR, INDEX_DIR, Index, METADATA_D
 use base::TimeStamp;
 use external_storage::Span;
 
+use super::files::checkpoints;
 use super::{Log, Window};
 use crate::manifest::Manifest;
 use crate::{Archive, Error, Moment, Progress, Result, Unit};
@@ -40,6 +41,10 @@ impl Log<'_> {
         let (path, truncation) =
             (format!("{INDEX_DIR}{since}{TRUNCATION_SUFFIX}"), Index { since, flushes, ..Default::default() });
         Box::pin(self.archive.check_storage_class()).await?;
+        // No restore needs this file, and it is as young as any that goes. A bucket that retains it keeps its window.
+        if let Some(ts) = checkpoints(self.archive, 0, since).await?.pop() {
+            self.archive.storage.delete(&Index::checkpoint_path(ts)).await?;
+        }
         // The window shrinks first, so an interrupted run leaves only surplus files.
         self.archive.storage.put(&path, seal(&path, &truncation)).await?;
         let is_removed = |id: &FlushId| truncation.flushes.get(&id.writer).is_some_and(|kept| id.number < *kept);
