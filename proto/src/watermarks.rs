@@ -26,6 +26,9 @@ pub struct Watermarks {
     pub timestamp_ms: u64,
     /// The time, as the observer knew it, when it first saw `timestamp_ms`.
     pub observed_at_ms: u64,
+    /// Whether a vote among the cluster's clocks gave that time. Release 0.4.0 took its own clock.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_time_voted: bool,
     /// The cluster's txn safe point.
     pub txn_safe_point: u64,
     /// The version of the newest authorization policy that the observer has put into force.
@@ -69,9 +72,10 @@ impl Watermarks {
         }
     }
 
-    /// Advances the timestamp by the time since it was observed, in which PD may have kept issuing timestamps.
+    /// Advances the timestamp by the time since it was observed, in which PD may have kept issuing timestamps. A
+    /// time of observation that one clock gave could be years early, and is not used.
     pub fn aged(self, now_ms: u64) -> Watermarks {
-        if self.timestamp_ms == 0 || now_ms < self.observed_at_ms {
+        if self.timestamp_ms == 0 || !self.is_time_voted || now_ms < self.observed_at_ms {
             return self;
         }
         let timestamp_ms = self.timestamp_ms.saturating_add(now_ms - self.observed_at_ms);
@@ -105,7 +109,7 @@ mod tests {
     use super::*;
 
     fn seen(timestamp_ms: u64, observed_at_ms: u64) -> Watermarks {
-        Watermarks { timestamp_ms, observed_at_ms, ..Watermarks::default() }
+        Watermarks { timestamp_ms, observed_at_ms, is_time_voted: true, ..Watermarks::default() }
     }
 
     #[test]
@@ -117,5 +121,6 @@ mod tests {
         }
         assert_eq!(marks.aged(2000).aged(4000), marks.aged(4000));
         assert_eq!(seen(0, 0).aged(4000), seen(0, 0), "an unknown timestamp stays unknown");
+        assert_eq!(Watermarks { is_time_voted: false, ..marks }.aged(4000).timestamp_ms, 9000);
     }
 }

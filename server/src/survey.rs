@@ -34,6 +34,9 @@ pub struct StoreSurvey {
     pub stores: BTreeSet<u64>,
     /// The most peers that one of its regions has.
     pub replicas_max: usize,
+    /// The wall clock of a running node, when it responds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub now_ms: Option<u64>,
 }
 
 impl StoreSurvey {
@@ -45,7 +48,7 @@ impl StoreSurvey {
     ) -> StoreSurvey {
         let mut survey = StoreSurvey::new(ident, watermarks::load(data_dir, ident.cluster_id).await);
         regions.for_each(|region| survey.add_region(ident, region));
-        survey
+        StoreSurvey { now_ms: Some(executor::unix_time().millis()), ..survey }
     }
 
     /// Surveys the data directory of a stopped node. Without saved watermarks, this scans all keys for timestamps.

@@ -98,9 +98,21 @@ pub(super) async fn run(args: RecoverPdArgs, pd: &[String], tls: Option<&net::Tl
 
 async fn collect(args: &RecoverPdArgs, tls: Option<&net::Tls>) -> Result<Vec<StoreSurvey>> {
     let mut surveys = Vec::new();
+    let mut other_clocks = Vec::new();
     for address in &args.status_addr {
-        surveys.push(ask_node(address, tls).await.with_context(|| format!("failed to examine the node at {address}"))?);
+        let mut survey =
+            ask_node(address, tls).await.with_context(|| format!("failed to examine the node at {address}"))?;
+        let differs = |theirs: u64| theirs.abs_diff(executor::unix_time().millis()) > Watermarks::TIMESTAMP_MARGIN_MS;
+        if survey.now_ms.take().is_some_and(differs) {
+            other_clocks.push(address.as_str());
+        }
+        surveys.push(survey);
     }
+    ensure!(
+        2 * other_clocks.len() < surveys.len().max(1),
+        "this machine's clock differs by more than a minute from that of the nodes at {}; correct the one that is wrong",
+        other_clocks.join(", ")
+    );
     for dir in &args.data_dir {
         let survey = read_directory(dir, args.config.as_deref()).await;
         surveys.push(survey.with_context(|| format!("failed to examine {}", dir.display()))?);
@@ -169,7 +181,7 @@ impl Findings {
         let aged = surveys.iter().map(|survey| survey.watermarks.aged(now_ms));
         let floors = aged.fold(Watermarks::default(), Watermarks::join).at_least(now_ms).with_margins();
         // PD compares this clock with its own.
-        let floors = Watermarks { observed_at_ms: now_ms, ..floors };
+        let floors = Watermarks { observed_at_ms: now_ms, is_time_voted: false, ..floors };
         ensure!(floors.is_in_range(), "a store holds an id or a timestamp that is out of range: {floors:?}");
         let examined: BTreeSet<u64> = surveys.iter().map(|survey| survey.store_id).collect();
         let named = surveys.iter().flat_map(|survey| survey.stores.iter().copied());
@@ -224,8 +236,9 @@ mod tests {
     use super::*;
 
     fn survey(store_id: u64, id: u64, timestamp_ms: u64) -> StoreSurvey {
-        let watermarks = Watermarks { id, timestamp_ms, observed_at_ms: 1000, ..Watermarks::default() };
-        StoreSurvey { cluster_id: 7, store_id, watermarks, stores: [1, 2, 3].into(), replicas_max: 3 }
+        let watermarks =
+            Watermarks { id, timestamp_ms, observed_at_ms: 1000, is_time_voted: true, ..Watermarks::default() };
+        StoreSurvey { cluster_id: 7, store_id, watermarks, stores: [1, 2, 3].into(), replicas_max: 3, now_ms: None }
     }
 
     #[test]

@@ -146,6 +146,17 @@ def test_a_forced_pd_follows_no_single_clock(tmp_path, clocks, wrong):
             cluster.timestamps(1)
         clocks[wrong].set(0)
         assert has(cluster, b"key") and days_ahead(cluster) == 0
+        points = cluster.http("gc/safepoint")["service_gc_safe_points"]
+        [pause] = (point for point in points if point["service_id"] == "pd_recovery")
+        assert round((pause["expired_at"] - time.time()) / 3600) == 1
+
+
+def test_recover_pd_compares_its_clock_with_the_running_nodes(tmp_path, clocks):
+    with running(tmp_path, *clocks.values()) as cluster:
+        status = cluster.stores[0].status.removeprefix("http://")
+        command = [*Clock(tmp_path, "ctl", 2 * DAY).program, "ctl", "recover-pd", "--status-addr", status]
+        refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        assert refused.returncode == 1 and f"the nodes at {status}" in refused.stderr
 
 
 def test_a_rebuilt_pd_follows_no_single_clock(tmp_path, clocks):
@@ -157,9 +168,10 @@ def test_a_rebuilt_pd_follows_no_single_clock(tmp_path, clocks):
     with ExitStack() as stack:
         address = start_pd(stack, tmp_path).ready()["address"]
         recover = ["recover-pd", "--data-dir", str(tmp_path / "node"), "--apply"]
-        command = [*Clock(tmp_path, "ctl", 2 * DAY).program, "ctl", f"--pd={address}", *recover]
-        refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-        assert refused.returncode == 1 and "s ahead of PD's" in refused.stderr
+        for days in 2, -2:
+            command = [*Clock(tmp_path, "ctl", days * DAY).program, "ctl", f"--pd={address}", *recover]
+            refused = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+            assert refused.returncode == 1 and "differs from PD's" in refused.stderr
         Ctl(address)(*recover)
     clocks["node"].set(0)
     with running(tmp_path, *clocks.values()) as cluster:

@@ -18,6 +18,7 @@ pub const WATERMARKS_SHAPE: Shape = Object(&[
     ("keyspace_id", Unsigned),
     ("timestamp_ms", Unsigned),
     ("observed_at_ms", Unsigned),
+    ("is_time_voted", Bool),
     ("txn_safe_point", Unsigned),
     ("policy_version", Unsigned),
     ("policy_checksum", Unsigned),

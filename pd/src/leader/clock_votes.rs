@@ -69,10 +69,13 @@ impl ClockVotes {
         self.is_unconfirmed(own) && 2 * behind <= self.votes.len() + 1
     }
 
-    /// Returns whether the leader's `own` clock or that of another store agrees with the clock of `store`.
-    pub(super) fn is_seconded(&self, store: u64, offset: i64, own: i64) -> bool {
+    /// Returns whether most of the stores that have reported agree with the clock of `store`, and at least one other clock
+    /// does. The leader's `own` counts only as that one, because it may share a machine with the store.
+    pub(super) fn is_agreed(&self, store: u64, offset: i64, own: i64) -> bool {
+        let agrees = |other: &i64| other.abs_diff(offset) <= TOLERANCE.unsigned_abs();
         let others = self.votes.iter().filter(|(id, _)| **id != store).filter_map(|(_, (_, offset))| *offset);
-        others.chain([own]).any(|other| other.abs_diff(offset) <= TOLERANCE.unsigned_abs())
+        let (agreeing, differing): (Vec<i64>, Vec<i64>) = others.partition(agrees);
+        agreeing.len() >= differing.len() && (!agreeing.is_empty() || agrees(&own))
     }
 
     /// Stops counting the silent stores that `is_gone` names, so that they do not prevent a majority.
@@ -129,6 +132,15 @@ mod tests {
     fn the_stores_outvote_the_leader_after_a_downtime() {
         assert_eq!(followed(9 * DAY, 3, &[DAY; 3]), DAY);
         assert_eq!(followed(-DAY, 3, &[DAY; 3]), DAY);
+    }
+
+    #[test]
+    fn a_store_on_the_leaders_machine_is_outvoted_in_a_recovery() {
+        for (others, is_agreed) in [(&[][..], true), (&[0], false), (&[0, 0], false), (&[0, DAY], true)] {
+            let mut votes = ClockVotes::new(0, 0..3, Instant(0));
+            (1..).zip(others).for_each(|(store, offset)| _ = votes.record(store, *offset, DAY, Instant(0)));
+            assert_eq!(votes.is_agreed(0, DAY, DAY), is_agreed, "beside {others:?}");
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@ use crate::clock::{SteadyClock, Step, lease_now};
 use crate::metrics::{PdMetrics, add};
 use base::{Instant, UnixTime};
 use pd_core::state::State;
+use proto::Watermarks;
 use proto::metapb::StoreState;
 use proto::rpc::Status;
 use std::cell::{Cell, RefCell};
@@ -18,6 +19,8 @@ use std::time::Duration;
 const OFFSET_WARN_THRESHOLD: Duration = Duration::from_secs(30);
 /// For how long after the start of a term timestamps may wait for the stores to confirm a downtime.
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(2);
+/// How long after the start of a term every running store has noticed a recovery, and reported.
+const OBJECTION_WAIT: Duration = Duration::from_secs(8);
 const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct ClusterClock {
@@ -50,7 +53,8 @@ impl ClusterClock {
             stores.clear();
         }
         let clock = SteadyClock::new(start, now, wall);
-        if clock.offset() >= OFFSET_WARN_THRESHOLD {
+        // A recovery puts the timestamps ahead on purpose.
+        if clock.offset() >= OFFSET_WARN_THRESHOLD && !state.is_awaiting_store() {
             tracing::warn!(
                 by = ?clock.offset(),
                 "the wall clock is behind the cluster's timestamps, which run slower until it catches up; check time synchronization"
@@ -79,10 +83,13 @@ impl ClusterClock {
         }
     }
 
-    /// Returns whether another clock agrees with that of `store`, which shows `theirs`.
-    pub(super) fn is_seconded(&self, store: u64, theirs: UnixTime) -> bool {
+    /// Returns whether the other clocks agree with that of `store`, which shows `theirs`. A time far beyond PD's timestamps
+    /// waits until the running stores have had the chance to contradict it.
+    pub(super) fn is_agreed(&self, state: &State, store: u64, theirs: UnixTime) -> bool {
         let now = lease_now();
-        self.votes.borrow().is_seconded(store, offset_of(theirs, now), offset_of(executor::unix_time(), now))
+        let is_near = theirs.millis() <= state.timestamp_bound().saturating_add(Watermarks::TIMESTAMP_MARGIN_MS);
+        (is_near || now.since(self.started) >= OBJECTION_WAIT)
+            && self.votes.borrow().is_agreed(store, offset_of(theirs, now), offset_of(executor::unix_time(), now))
     }
 
     /// Notes that PD's counters are above the watermarks of `store`. Those of a new store prove nothing.

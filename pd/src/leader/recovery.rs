@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Recovery {
     pub(crate) cluster_id: u64,
-    /// Includes the margins. `observed_at_ms` is the clock by which they were computed.
+    /// Includes the margins. `observed_at_ms` is the clock by which they were computed, or 0.
     pub(crate) floors: Watermarks,
     /// The ids of lost keyspaces, by name.
     #[serde(default)]
@@ -39,9 +39,9 @@ pub(crate) async fn recover(
     let settings = leader_state.scheduling.encode(&settings);
     let (now, max_peer_count) = (executor::unix_time(), leader_state.config.max_replicas);
     raise_counters(leader_state, |state| {
-        let ahead_ms = request.floors.observed_at_ms.saturating_sub(now.millis());
-        if ahead_ms > Watermarks::TIMESTAMP_MARGIN_MS {
-            return Err(RecoveryError::ClockAhead(ahead_ms / 1000));
+        let difference_ms = request.floors.observed_at_ms.abs_diff(now.millis());
+        if request.floors.observed_at_ms != 0 && difference_ms > Watermarks::TIMESTAMP_MARGIN_MS {
+            return Err(RecoveryError::ClockDiffers(difference_ms / 1000));
         }
         state.check_keyspaces_restorable(&request.keyspaces)?;
         if state.is_bootstrapped() && state.cluster_id().0 == request.cluster_id {
@@ -80,7 +80,7 @@ pub fn recovery_notice(service: &str, expires_at: i64) -> Option<pd_client::Noti
 /// Takes in the watermarks and the wall clock in the metadata of a store's request. If the store `has_regions`, it has
 /// known the cluster before, and timestamps are no longer withheld.
 ///
-/// After a recovery, timestamps resume above the store's clock. That counts only if another clock agrees with it.
+/// After a recovery, timestamps resume above the store's clock. That counts only if the other clocks agree with it.
 pub(crate) async fn learn_from_store(
     leader_state: &LeaderState,
     cx: &CallContext,
@@ -94,7 +94,7 @@ pub(crate) async fn learn_from_store(
     if leader_state.peek().store(store).is_some_and(|store| store.state() != StoreState::Tombstone) {
         clock.record_store(&leader_state.peek(), store, from_millis(now_ms));
     }
-    let agreed_ms = clock.is_seconded(store, from_millis(now_ms)).then_some(now_ms);
+    let agreed_ms = clock.is_agreed(&leader_state.peek(), store, from_millis(now_ms)).then_some(now_ms);
     let seen = reported.map(|(marks, _)| marks).filter(Watermarks::is_in_range);
     let mut floors = seen.map(|marks| floors_of(&leader_state.peek(), marks, agreed_ms)).unwrap_or_default();
     let ends_wait = has_regions && agreed_ms.is_some() && leader_state.peek().is_awaiting_store();
@@ -109,6 +109,7 @@ pub(crate) async fn learn_from_store(
             catch_up_policy(state, &seen);
             if ends_wait {
                 state.stop_awaiting_store();
+                state.restart_survivor_hold(from_millis(state.timestamp_bound()));
             }
         };
         raise_counters(leader_state, raise).await?;

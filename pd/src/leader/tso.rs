@@ -95,7 +95,7 @@ async fn alloc_with_retries(leader_state: &Rc<LeaderState>, count: u32) -> Resul
     }
     if leader_state.tso.is_withheld.get() {
         return Err(Status::unavailable(
-            "PD was recovered and issues no timestamps until a node with data reports, whose clock agrees with PD's or another node's",
+            "PD was recovered and issues no timestamps until a node with data reports, whose clock agrees with most others",
         ));
     }
     leader_state.clock.settle().await?;

@@ -92,7 +92,9 @@ async fn poll(
     let mut current = pd.fetch_watermarks().await?;
     // A recovery takes the distance from this time for the timestamps' lead, so the node's own clock must not decide it.
     let voted = coordinator.host().ok().and_then(|host| cluster_time(&host.node.resources).now());
-    current.observed_at_ms = voted.map_or(current.timestamp_ms, |now| now.latest * 1000);
+    if let Some(now) = voted {
+        (current.observed_at_ms, current.is_time_voted) = (now.latest * 1000, true);
+    }
     if current.incarnation > pd.watermarks().incarnation {
         // The registration carries the old watermarks to PD, so they are replaced only afterwards.
         let registered = pd.put_store(store.clone(), start).await;
@@ -118,6 +120,7 @@ mod tests {
             keyspace_id: 3,
             timestamp_ms: 4,
             observed_at_ms: 5,
+            is_time_voted: false,
             txn_safe_point: 6,
             policy_version: 0,
             policy_checksum: 0,

@@ -29,8 +29,8 @@ pub enum RecoveryError {
     Bootstrapped(ClusterId),
     #[error("an id is 0, or an id or a timestamp is out of range")]
     OutOfRange,
-    #[error("the clock of the command's machine is {0} s ahead of PD's; correct the one that is wrong")]
-    ClockAhead(u64),
+    #[error("the clock of the command's machine differs from PD's by {0} s; correct the one that is wrong")]
+    ClockDiffers(u64),
     #[error("--from-old-member applies once, after a member was started with --force-new-cluster")]
     NotForced,
     #[error("failed to restore the keyspace {name} with id {id}: {reason}")]
@@ -56,6 +56,17 @@ impl State {
     /// Stops withholding timestamps.
     pub fn stop_awaiting_store(&mut self) {
         self.commit(vec![Op::delete(self.keys.awaiting_store())]);
+    }
+
+    /// After a forced start, counts the pause of GC from `now`, on which other clocks agree. The member's may be wrong.
+    pub fn restart_survivor_hold(&mut self, now: UnixTime) {
+        if self.get_u64(&self.keys.forced_incarnation()) != Some(self.incarnation()) {
+            return;
+        }
+        for scope in self.gc_scopes().filter(|scope| !self.is_gc_held_by_rebuild(*scope)).collect::<Vec<GcScope>>() {
+            let held = self.txn_safe_point(scope).max(1);
+            let _ = self.set_gc_barrier(scope, RECOVERY_BARRIER, held, SURVIVOR_BARRIER_TTL, now);
+        }
     }
 
     /// Publishes the time that timestamps are about to jump to, so that the stores record it first.
