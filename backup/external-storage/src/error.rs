@@ -59,11 +59,6 @@ impl Error {
         Error { kind: self.kind, message: self.message.replace(word, by) }
     }
 
-    /// Returns whether the server has answered with this error code of S3.
-    pub(crate) fn has_code(&self, code: &str) -> bool {
-        crate::cloud::http::error_code(&self.message) == Some(code)
-    }
-
     /// Returns the error's class.
     pub fn kind(&self) -> ErrorKind {
         self.kind

@@ -22,7 +22,7 @@ pub(crate) use self::service::Service;
 pub(crate) use self::settings::{complete_from_env, validate};
 use self::upload::Multipart;
 use crate::backend::{Entry, Source};
-use crate::cloud::http::Connector;
+use crate::cloud::http::{Connector, error_code};
 use crate::cloud::settings::{Env, process_env};
 use crate::cloud::{Bucket, Head, Parts, objects};
 use crate::threads::block_on;
@@ -134,7 +134,7 @@ impl Bucket for Client {
 
     /// A bucket with a default retention refuses a write without a checksum with this code.
     fn adapt_to(&self, refusal: &Error) -> bool {
-        let may_lack_checksum = refusal.has_code("InvalidRequest");
+        let may_lack_checksum = error_code(&refusal.to_string()) == Some("InvalidRequest");
         self.sends_checksums.fetch_or(may_lack_checksum, Ordering::Relaxed);
         may_lack_checksum
     }
