@@ -58,8 +58,15 @@ fn pd_recover_rebuilds_a_new_pd_once() {
         let min_ts = pdpb::GetMinTsRequest { header: pd.header() };
         assert_eq!(pd.pd.get_min_ts(cx(), &min_ts).await.expect_err("no store yet").code, Code::Unavailable);
         assert_eq!(pd.put_store(store(1)).await, None);
-        pd.store_heartbeat(pdpb::StoreStats { store_id: 1, region_count: 1, ..Default::default() }).await;
-        pd.pd.get_min_ts(cx(), &min_ts).await.expect("a timestamp");
+        // The tool has brought no time, so other stores first get their chance to contradict this one's clock.
+        for beats in 1.. {
+            pd.store_heartbeat(pdpb::StoreStats { store_id: 1, region_count: 1, ..Default::default() }).await;
+            match pd.pd.get_min_ts(cx(), &min_ts).await {
+                Ok(_) => break,
+                Err(status) => assert!(beats < 60, "no timestamp: {status}"),
+            }
+            executor::sleep(std::time::Duration::from_millis(500)).await;
+        }
         pd.report(&[region(70_000, "", "", 2)]).await;
         assert!(alloc_id(&pd).await > 700_000, "above the region's peer");
     });
