@@ -205,6 +205,8 @@ def test_old_files_cost_no_requests_and_go_in_batches(cluster, key, bucket, tmp_
     commands.append((cluster, "restore", "-s", tmp_path / "txn", "--log", log, "--to=latest", "--replace"))
     young = [count(*command) for command in commands]
     bucket.add_history("log", since, days=1)
+    # Each of the restore's two listings of metadata first reads a page, which shows that the server sorts.
+    young[1]["LIST"] += 2
     assert [count(*command) for command in commands] == young
     assert sum(count(None, "backup", "log", "truncate", "-s", log, "--keep", tmp_path / "txn").values()) < 200
     assert len(bucket.files) < 50
