@@ -133,7 +133,7 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     let Ok(host) = coordinator.host() else { return };
     let (gauge, config) = (&host.node.resources.disk, &node.config);
     let (mut data, mut logs) = (Disk::new(&config.data_dir), node.log_disk.get().map(|dir| Disk::new(dir)));
-    let (room, mut staging) = (&host.node.resources.staging.room, StagingHistory::default());
+    let (quota, mut staging) = (&host.node.resources.staging.quota, StagingHistory::default());
     loop {
         let data_space = query_space(data.dir).await;
         let log_space = match &logs {
@@ -161,8 +161,8 @@ pub(crate) async fn watch(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         gauge.set(usage);
         if let Some(report) = data_report {
             // A configured capacity counts only the engines and the logs.
-            let unseen = if limits.capacity_bytes > 0 { room.held_bytes() } else { 0 };
-            room.limit(staging.limit(room.written_bytes(), report, unflushed + unseen));
+            let unseen = if limits.capacity_bytes > 0 { quota.held_bytes() } else { 0 };
+            quota.limit(staging.limit(quota.written_bytes(), report, unflushed + unseen));
             data.keep_reserve(config, report, data_before, unflushed).await;
         }
         if let Some((logs, report)) = logs.as_mut().zip(log_report) {

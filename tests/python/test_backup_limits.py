@@ -74,7 +74,7 @@ def test_a_log_advances_and_restores_without_replacing_a_file(start, bucket):
         assert read(target, b"") == before | later
 
 
-def test_a_restore_that_does_not_fit_leaves_room_for_other_writes(cluster, start, key, tmp_path):
+def test_a_restore_that_does_not_fit_leaves_free_space_for_other_writes(cluster, start, key, tmp_path):
     fill(cluster, key, 8, 8, MIB)
     succeeds(cluster, "backup", "-s", tmp_path, *within(key))
     with start("small-target", config=SMALL) as target:

@@ -31,7 +31,7 @@ pub(crate) struct ClusterClock {
     /// Whether the start of the term is over.
     is_settled: Cell<bool>,
     /// After a downtime, the stores that may know of later timestamps than PD's data, until one of them has reported.
-    witnesses: RefCell<Vec<u64>>,
+    awaited_stores: RefCell<Vec<u64>>,
     /// An injected bug.
     trusts_own_clock: bool,
     metrics: Rc<PdMetrics>,
@@ -67,7 +67,7 @@ impl ClusterClock {
             started: now,
             started_wall: wall,
             is_settled: Cell::new(false),
-            witnesses: RefCell::new(stores.iter().map(|store| store.id).collect()),
+            awaited_stores: RefCell::new(stores.iter().map(|store| store.id).collect()),
             trusts_own_clock,
             metrics,
         }
@@ -94,9 +94,9 @@ impl ClusterClock {
 
     /// Notes that PD's counters are above the watermarks of `store`. Those of a new store prove nothing.
     pub(super) fn on_reported(&self, state: &State, store: u64, has_regions: bool) {
-        let mut witnesses = self.witnesses.borrow_mut();
-        if has_regions || witnesses.contains(&store) || witnesses.iter().all(|id| is_gone(state, *id)) {
-            witnesses.clear();
+        let mut awaited_stores = self.awaited_stores.borrow_mut();
+        if has_regions || awaited_stores.contains(&store) || awaited_stores.iter().all(|id| is_gone(state, *id)) {
+            awaited_stores.clear();
         }
     }
 
@@ -115,10 +115,10 @@ impl ClusterClock {
         while !self.is_settled.get() {
             let now = lease_now();
             let awaits_stores = self.votes.borrow().awaits_stores(offset_of(executor::unix_time(), now));
-            let awaits_witness = !self.witnesses.borrow().is_empty();
-            if (awaits_stores || awaits_witness) && now.since(self.started) < CONFIRMATION_WAIT {
+            let awaits_report = !self.awaited_stores.borrow().is_empty();
+            if (awaits_stores || awaits_report) && now.since(self.started) < CONFIRMATION_WAIT {
                 executor::sleep(CONFIRMATION_POLL_INTERVAL).await;
-            } else if awaits_witness {
+            } else if awaits_report {
                 return Err(Status::unavailable("after a downtime, PD issues no timestamps until a node reports"));
             } else {
                 self.is_settled.set(true);

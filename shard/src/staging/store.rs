@@ -17,7 +17,7 @@ use mvcc::Cf;
 use proto::import_sstpb::SstMeta;
 
 use crate::staging::manifest::{Manifest, decode_pairs};
-use crate::staging::{FileId, Room, StagingError};
+use crate::staging::{FileId, Quota, StagingError};
 
 pub(super) const MANIFEST: &str = "manifest";
 pub(super) const SST: &str = "sst";
@@ -34,8 +34,8 @@ pub struct StagingPath {
     pub(super) number: u64,
     path: PathBuf,
     trash: Trash,
-    room: Arc<Room>,
-    /// What `room` has counted for it.
+    quota: Arc<Quota>,
+    /// What `quota` has counted for it.
     bytes: u64,
 }
 
@@ -43,7 +43,7 @@ impl StagingPath {
     /// Records that the file has grown to `bytes`.
     pub(super) fn grow_to(&mut self, bytes: u64) {
         let added = bytes.saturating_sub(self.bytes);
-        self.room.take(added);
+        self.quota.take(added);
         self.bytes += added;
     }
 
@@ -55,7 +55,7 @@ impl StagingPath {
 
 impl Drop for StagingPath {
     fn drop(&mut self) {
-        self.room.release(self.bytes);
+        self.quota.release(self.bytes);
         lock(&self.trash).push(std::mem::take(&mut self.path));
     }
 }
@@ -131,7 +131,7 @@ pub struct Staging {
     slots: Mutex<Slots>,
     trash: Trash,
     /// The space of the SSTs.
-    pub room: Arc<Room>,
+    pub quota: Arc<Quota>,
     /// The files that were ingested; `None` while nothing [takes](Self::take_spent) them.
     spent: Mutex<Option<SpentFiles>>,
     /// The number of open writers.
@@ -194,7 +194,7 @@ impl Staging {
     }
 
     fn own(&self, number: u64, path: PathBuf) -> StagingPath {
-        StagingPath { number, path, trash: self.trash.clone(), room: self.room.clone(), bytes: 0 }
+        StagingPath { number, path, trash: self.trash.clone(), quota: self.quota.clone(), bytes: 0 }
     }
 
     pub(super) fn insert(&self, file: StagedFile, promised_after: Option<u64>) {
@@ -256,8 +256,8 @@ impl Staging {
     }
 
     /// Returns whether the open writers may go on. Each may add a buffer that the disk has not seen yet.
-    pub fn has_room(&self) -> bool {
-        self.room.fits((self.writers.load(Ordering::Relaxed) * UNWRITTEN_BYTES) as u64)
+    pub fn has_quota(&self) -> bool {
+        self.quota.fits((self.writers.load(Ordering::Relaxed) * UNWRITTEN_BYTES) as u64)
     }
 
     /// Deletes the staged files of `ssts`, unless a Raft entry may name them.

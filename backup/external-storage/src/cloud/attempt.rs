@@ -38,7 +38,7 @@ pub fn sent_bytes() -> u64 {
 pub(super) async fn send(client: &reqwest::Client, request: HttpRequest) -> Result<HttpResponse, HttpError> {
     let (mut head, body) = request.into_parts();
     let (data, sent) = (body.collect().await?.to_bytes(), Arc::new(AtomicU64::new(0)));
-    let patience =
+    let silence_max =
         SILENCE_MAX + Duration::from_secs((data.len().min(BUFFERED_BYTES_MAX) / SLOW_BYTES_PER_SECOND) as u64);
     let mut builder = client.request(head.method, head.uri.to_string());
     if !data.is_empty() {
@@ -53,7 +53,7 @@ pub(super) async fn send(client: &reqwest::Client, request: HttpRequest) -> Resu
         }
         match sent.load(Ordering::Relaxed) {
             bytes if bytes > progress.0 => progress = (bytes, Instant::now()),
-            _ if progress.1.elapsed() >= patience => return Err(timed_out()),
+            _ if progress.1.elapsed() >= silence_max => return Err(timed_out()),
             _ => {}
         }
     }

@@ -59,7 +59,7 @@ impl<'a> Source<'a> {
         (name, meta): (&str, &SstMeta),
         span: &Span,
     ) -> Result<(Stager, LocalFile), Status> {
-        stager.wait_for_room().await?;
+        stager.wait_for_quota().await?;
         let (file, limiter) = (LocalFile::new(&stager, span), self.downloads.limiter(executor::now()));
         let (decryption, limiter) = (self.cipher.as_ref().map(|key| (key, &meta.cipher_iv[..])), limiter.as_deref());
         if is_simulated() {

@@ -32,8 +32,8 @@ const EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Longer than the bytes of an ingested file count twice.
-const ROOM_WAIT: Duration = Duration::from_secs(5);
-const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const QUOTA_WAIT: Duration = Duration::from_secs(5);
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The files of one stream while they are written.
 pub(super) struct Stager {
@@ -122,7 +122,7 @@ impl Stager {
         if let Some(limit) = &self.background {
             wait_for_limit(limit, || false).await;
         }
-        self.wait_for_room().await?;
+        self.wait_for_quota().await?;
         let work = charged(self.background.clone(), move || work(&mut self).map(|output| (self, output)));
         executor::blocking(Class::Background, work).await.0.map_err(to_status)
     }
@@ -140,21 +140,21 @@ impl Stager {
         Ok(self)
     }
 
-    /// Waits while the recent imports may have used up the room, which ends above that of other writes.
+    /// Waits while the recent imports may have used up their quota, which ends before the disk is almost full.
     ///
     /// # Errors
     /// They have, or the disk is almost full.
-    pub(super) async fn wait_for_room(&self) -> Result<(), Status> {
+    pub(super) async fn wait_for_quota(&self) -> Result<(), Status> {
         let mut deadline = None;
         loop {
             check_space(&self.resources).map_err(to_status)?;
-            if self.resources.staging.has_room() {
+            if self.resources.staging.has_quota() {
                 return Ok(());
-            } else if executor::now() >= *deadline.get_or_insert(executor::now() + ROOM_WAIT) {
+            } else if executor::now() >= *deadline.get_or_insert(executor::now() + QUOTA_WAIT) {
                 let why = "the rest of the disk is kept for the writes of clients";
                 return Err(to_status(EngineError::NoSpace(why.into()).into()));
             }
-            executor::sleep(ROOM_POLL_INTERVAL).await;
+            executor::sleep(QUOTA_POLL_INTERVAL).await;
         }
     }
 

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The account of a node's staged SSTs. Core 0 sets its limit from the disk's free space.
 #[derive(Debug, smart_default::SmartDefault)]
-pub struct Room {
+pub struct Quota {
     written: AtomicU64,
     held: AtomicU64,
     #[default(AtomicU64::new(u64::MAX))]
     written_max: AtomicU64,
 }
 
-impl Room {
+impl Quota {
     /// Returns the bytes that were written since the start.
     pub fn written_bytes(&self) -> u64 {
         self.written.load(Ordering::Relaxed)
