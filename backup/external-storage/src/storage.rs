@@ -135,7 +135,7 @@ impl Storage {
         self.list_in(Span::default()).await
     }
 
-    /// Lists the files of `span`. In a bucket, the requests do not depend on the number of other files.
+    /// Lists the files of `span`. In a bucket that sorts its names, other files cost at most one more request.
     pub async fn list_in(&self, span: Span) -> Result<Listing> {
         let (backend, failure) = (self.backend.clone(), format!("cannot list {self}"));
         let open = move || -> Result<_> {

@@ -41,7 +41,7 @@ impl<'a> Log<'a> {
             || !list(archive, Span::of(INDEX_DIR), |_| Some(())).await?.is_empty())
     }
 
-    /// Reads the index. The number of requests does not depend on the log's age.
+    /// Reads the index. If the storage sorts and replaces files, its requests do not grow with the log's age.
     pub async fn open(archive: &'a Archive) -> Result<Log<'a>> {
         let is_index = |name: &String| name.ends_with(INDEX_SUFFIX) || name.ends_with(TRUNCATION_SUFFIX);
         let mut names = list(archive, Span::of(INDEX_DIR), |name| Some(name).filter(is_index)).await?;
