@@ -36,6 +36,16 @@ def running(root, pd_clock, node_clock, *pd_flags):
         yield cluster
 
 
+@contextmanager
+def pd_after_downtime(root, clocks):
+    for clock in clocks.values():
+        clock.set(2 * DAY)
+    with ExitStack() as stack:
+        flags = ["--addr=127.0.0.1:0", f"--data-dir={root / 'pd'}"]
+        pd = Server(stack, root / "pd.log", "pd", *flags, program=clocks["pd"].program).ready()
+        yield stack.enter_context(closing(Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": []})))
+
+
 @pytest.fixture
 def clocks(tmp_path):
     return {name: Clock(tmp_path, name) for name in ("pd", "node")}
@@ -92,12 +102,7 @@ def test_a_start_after_a_downtime_catches_up(tmp_path, clocks):
 def test_pd_alone_after_a_downtime_issues_no_timestamp_and_shortens_no_safe_point(tmp_path, clocks):
     with running(tmp_path, *clocks.values()) as cluster:
         start = cluster.timestamps(1)
-    for clock in clocks.values():
-        clock.set(2 * DAY)
-    with ExitStack() as stack:
-        flags = ["--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'pd'}"]
-        pd = Server(stack, tmp_path / "pd.log", "pd", *flags, program=clocks["pd"].program).ready()
-        alone = stack.enter_context(closing(Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": []})))
+    with pd_after_downtime(tmp_path, clocks) as alone:
         with pytest.raises(grpc.RpcError, match="until a node reports"):
             alone.timestamps(1)
         fields = {"service_id": b"report", "TTL": 3600, "safe_point": start}
@@ -112,12 +117,7 @@ def test_pd_alone_after_a_downtime_issues_no_timestamp_and_shortens_no_safe_poin
 def test_a_new_node_releases_no_timestamp_after_a_downtime(tmp_path, clocks):
     with running(tmp_path, *clocks.values()):
         pass
-    for clock in clocks.values():
-        clock.set(2 * DAY)
-    with ExitStack() as stack:
-        flags = ["--addr=127.0.0.1:0", f"--data-dir={tmp_path / 'pd'}"]
-        pd = Server(stack, tmp_path / "pd.log", "pd", *flags, program=clocks["pd"].program).ready()
-        alone = stack.enter_context(closing(Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": []})))
+    with pd_after_downtime(tmp_path, clocks) as alone:
         store = metapb.Store(id=1000, address="127.0.0.1:1", version="8.5.0")
         for _ in range(2):
             assert not alone.pd.PutStore(pdpb.PutStoreRequest(header=alone.header, store=store), 60).header.error.type
