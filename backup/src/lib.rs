@@ -8,6 +8,7 @@
 //!   verify     compares the files with `backupmeta`
 //!   cluster/   PD and the stores: contents, GC, mutual exclusion
 //!   manifest   `backupmeta`
+//!   pairs      the files of raw keys outside the default CF, which the command writes and reads itself
 //!   archive    the files of a backup, and their encryption
 //!   scope      which keys of which kind
 //! ```
@@ -24,6 +25,7 @@ mod error;
 pub mod log;
 mod manifest;
 mod moment;
+mod pairs;
 mod progress;
 mod range;
 mod restore;

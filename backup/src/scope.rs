@@ -1,6 +1,7 @@
 //! The keys that a backup or a restore is about: their kind, their range and their stored form.
 
 use bytes::Bytes;
+use mvcc::Cf;
 use proto::kvrpcpb::ApiVersion;
 
 use crate::range::KeyRange;
@@ -8,6 +9,8 @@ use crate::{Error, Result};
 
 pub(crate) const DEFAULT_CF: &str = "default";
 const WRITE_CF: &str = "write";
+/// The CFs besides the default CF that a raw client of API V1 can name.
+pub(crate) const FURTHER_CFS: [Cf; 2] = [Cf::Lock, Cf::Write];
 
 /// A kind of data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
@@ -77,6 +80,11 @@ impl Scope {
     /// Returns whether stored keys are memcomparable and end with a timestamp.
     pub(crate) fn is_versioned(&self) -> bool {
         self.mode == Mode::Txn || self.api == ApiVersion::V2
+    }
+
+    /// Returns those of the [`FURTHER_CFS`] that may have raw keys of this scope.
+    pub(crate) fn further_cfs(&self) -> &'static [Cf] {
+        if self.is_versioned() { &[] } else { &FURTHER_CFS }
     }
 
     /// Converts a range of user keys to the form of region bounds.

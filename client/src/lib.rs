@@ -9,14 +9,17 @@ mod failure;
 mod feed;
 mod lists;
 mod locks;
+mod page_limit;
 mod range;
 mod retry;
 mod routing;
+pub mod runs;
 
 pub use cdc::Extras;
 pub use failure::{Attempt, Error, Failure, check};
 pub use feed::{Change, ChangeFeed, DeletedRange, FeedOptions};
 pub use locks::{Extent, LockPolicy, Resolution, describe_key_error};
+pub use page_limit::PageLimit;
 pub use range::KeyRange;
 pub use retry::{Backoff, UNKNOWN_FAILURES_MAX, Walk};
 pub use routing::{Client, Region, Timeouts, direct_context};

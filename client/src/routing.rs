@@ -111,12 +111,12 @@ impl Client {
     }
 
     /// Sends a command to the leader of `region`, once. Of its own context, it keeps the keyspace, the resolved locks
-    /// and the source.
+    /// and the sources.
     pub async fn send<C: RegionCommand>(&self, region: &Region, key: &[u8], mut command: C) -> Attempt<C::Response> {
-        let kv::Context { keyspace_id, resolved_locks, request_source, .. } =
+        let kv::Context { keyspace_id, resolved_locks, request_source, txn_source, .. } =
             command.context().take().unwrap_or_default();
         *command.context() =
-            Some(kv::Context { keyspace_id, resolved_locks, request_source, ..self.context(region, key) });
+            Some(kv::Context { keyspace_id, resolved_locks, request_source, txn_source, ..self.context(region, key) });
         let store = self.leader_of(region).await?;
         let mut response =
             command.send(&store, CallContext::with_deadline(executor::now() + self.timeouts.call)).await?;

@@ -36,6 +36,7 @@ mod parts;
 mod task;
 pub mod types;
 
+pub use codec::row::string_column;
 pub use error::{Error, Result, code};
 pub use functions::signatures;
 pub use interrupt::{Interrupt, Observer};

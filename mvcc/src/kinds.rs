@@ -40,12 +40,13 @@ fn encoded_prefix(stored_key: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns whether a transaction could store this key in `cf`.
-fn has_txn_form(cf: Cf, stored_key: &[u8]) -> bool {
+pub fn has_txn_form(cf: Cf, stored_key: &[u8]) -> bool {
     let suffix = if cf == Cf::Lock { 0 } else { key::TS_BYTES };
     encoded_prefix(stored_key).is_some_and(|encoded| encoded.len() + suffix == stored_key.len())
 }
 
-fn is_record(cf: Cf, stored_key: &[u8], stored: &[u8]) -> bool {
+/// Returns whether an entry of the lock CF or the write CF is a transaction's lock or write record.
+pub fn is_record(cf: Cf, stored_key: &[u8], stored: &[u8]) -> bool {
     has_txn_form(cf, stored_key)
         && match cf {
             Cf::Lock => KeyLocks::decode(&Bytes::copy_from_slice(stored)).is_ok(),

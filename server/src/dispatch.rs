@@ -53,7 +53,7 @@ pub(crate) fn start(
     let router = service::import::add_services(router, &service, node.config.shard.import);
     let router = match node.config.shard.poses_as_tikv {
         true => router,
-        false => service::mirror::add_service(router, &service, node.config.shard.import),
+        false => service::mirror::add_service(router, &service, &node.config.shard),
     };
     let router = service::metering::add_service(router, &service);
     let replicas = Rc::new(crate::compare::service::Endpoint { node: node.clone(), host: host.clone() });
@@ -160,7 +160,7 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
             let (node, host) = (node.clone(), host.clone());
             executor::spawn_local(Class::Background, async move {
                 if record_destruction(&node, &host, (&start, &end), ts).await {
-                    admin::start_destroy_range(&host, start, end, reply);
+                    admin::start_destroy_range(&host, (start, end), ts, reply);
                 }
             });
         }

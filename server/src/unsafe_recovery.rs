@@ -63,6 +63,9 @@ async fn execute(
     host: &Rc<CoreHost>,
     plan: pdpb::RecoveryPlan,
 ) -> Result<Vec<pdpb::PeerReport>, PlanError> {
+    if plan.force_leader.is_some() || !plan.creates.is_empty() {
+        crate::mirror::record_loss(coordinator).await?;
+    }
     // Shut out the failed stores first, so that they cannot change what this store reports.
     addresses::fetch_all(coordinator).await?;
     let failed = plan.force_leader.iter().flat_map(|force| &force.failed_stores);

@@ -74,7 +74,7 @@ pub use shared::destroyed_ranges::{DestroyedRange, DestroyedRanges};
 pub use shared::disk_usage::{DiskGauge, DiskUsage};
 pub use shared::gap_switch::GapSwitch;
 pub use shared::log_loss::LogLoss;
-pub use shared::mirror_gate::{Access, MirrorGate, MirrorView, ReadRefusal, WriteIntent};
+pub use shared::mirror_gate::{Access, Hole, MirrorGate, MirrorView, ReadRefusal, WriteIntent};
 pub use shared::region_directory::{RegionDirectory, RegionRanges};
 pub use shared::removed_stores::RemovedStores;
 pub use shared::resources::{NodeResources, StorageGauge};

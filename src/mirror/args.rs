@@ -46,7 +46,7 @@ pub(super) enum MirrorCommand {
     Switch(SwitchArgs),
     /// Let the standby --to accept writes without its primary: after a disaster, or for a trial.
     Promote(PromoteArgs),
-    /// Remove the writes of --to that the primary --from lacks, and make it the standby again.
+    /// Remove the writes of --to that the primary --from lacks, and make it the standby again. Cancels a failed promotion.
     Rewind(RewindArgs),
     /// End the mirror on the named clusters. Both keep their data, and accept writes.
     Stop,
@@ -71,6 +71,15 @@ pub(super) struct VerifyArgs {
     /// Have the running mirror give the standby the primary's keys where they differ.
     #[arg(long)]
     pub(super) repair: bool,
+    /// Save the standby's keys that the repair changes, and the commits of other clients on a TiKV, to this new file.
+    #[arg(long, value_name = "FILE", requires = "repair")]
+    pub(super) export: Option<PathBuf>,
+    /// Save those keys although a cluster is encrypted at rest. The file has them in plain text.
+    #[arg(long, requires = "export")]
+    pub(super) allow_plaintext: bool,
+    /// Repair without a file although the standby may have the only copy: it runs TiKV, or the primary has lost data.
+    #[arg(long, requires = "repair", conflicts_with = "export")]
+    pub(super) discard: bool,
     /// Make the result count for a switch from or to TiKV, which refuses imports meanwhile.
     #[arg(long)]
     pub(super) for_switch: bool,
@@ -96,7 +105,7 @@ pub(super) struct PromoteArgs {
     /// Leave the primary as it is. `rewind` later removes the trial's writes, and the mirror goes on.
     #[arg(long)]
     pub(super) trial: bool,
-    /// Promote although the primary responds, or although the standby runs TiKV and may have parts of transactions.
+    /// Promote although the primary responds, the standby cannot write to all regions, or some of its keys may differ.
     #[arg(long, conflicts_with = "trial")]
     pub(super) force: bool,
     /// Promote a cluster that is in a trial, which removes the trial's writes.

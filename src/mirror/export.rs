@@ -1,5 +1,6 @@
-//! The file of a former primary's lost writes. docs/reference/formats.md describes its lines.
+//! The file of a former primary's lost writes, or of what a repair removes. docs/reference/formats.md describes its lines.
 
+use std::cell::RefCell;
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -7,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use backup::Progress;
-use mirror::{Lost, Options, Side};
+use mirror::{Lost, Options, Saver, Side};
 use pd_client::MirrorRole;
 use serde_json::{Value, json};
 
@@ -51,6 +52,46 @@ async fn write(sides: [&Side; 2], (file, partial): (File, &Path), path: &Path, s
     let directory = std::path::absolute(path)?.with_file_name("");
     let renamed = std::fs::rename(partial, path).and_then(|()| File::open(directory)?.sync_all());
     renamed.with_context(|| format!("failed to write {}", path.display())).map(|()| Some(lines))
+}
+
+/// The file of a repair, which saves some keys and then changes them, step by step.
+pub(super) struct RepairFile<'a> {
+    path: &'a Path,
+    /// The file, and its number of lines.
+    out: RefCell<(BufWriter<File>, u64)>,
+}
+
+impl RepairFile<'_> {
+    pub(super) fn create(path: &Path) -> Result<RepairFile<'_>> {
+        ensure!(!path.exists(), "{} exists; name a new file", path.display());
+        let create = || {
+            let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+            File::open(std::path::absolute(path)?.with_file_name(""))?.sync_all().map(|()| file)
+        };
+        let file = create().with_context(|| format!("failed to create {}", path.display()))?;
+        Ok(RepairFile { path, out: RefCell::new((BufWriter::new(file), 0)) })
+    }
+
+    pub(super) fn lines(&self) -> u64 {
+        self.out.borrow().1
+    }
+
+    fn check(&self, outcome: std::io::Result<()>) -> mirror::Result<()> {
+        outcome.map_err(|error| mirror::Error::Refused(format!("failed to write {}: {error}", self.path.display())))
+    }
+}
+
+impl Saver for RepairFile<'_> {
+    fn save(&self, lost: Lost) -> mirror::Result<()> {
+        let (out, lines) = &mut *self.out.borrow_mut();
+        *lines += 1;
+        self.check(writeln!(out, "{}", to_json(&lost)))
+    }
+
+    fn sync(&self) -> mirror::Result<()> {
+        let (out, _) = &mut *self.out.borrow_mut();
+        self.check(out.flush().and_then(|()| out.get_ref().sync_all()))
+    }
 }
 
 fn is_same(one: &Path, other: &Path) -> std::io::Result<bool> {

@@ -12,15 +12,17 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use backup::Progress as _;
 use futures_util::future::try_join;
-use mirror::{Side, SwitchOptions, VerifyOptions};
+use mirror::{Saver, Side, SwitchOptions, VerifyOptions};
 use pd_client::MirrorRole;
 
 use crate::backup::progress::Display;
 use crate::backup::protections::{refuse_plaintext, refuse_weaker_target};
 pub use args::MirrorArgs;
 use args::{Address, MirrorCommand, RewindArgs, SwitchArgs, VerifyArgs};
+use export::RepairFile;
 use report::Report;
 
+const PLAINTEXT_REMEDY: &str = "put the export on an encrypted disk, and pass --allow-plaintext";
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// TiKV resolves timestamps less often, and its clients must be seen to be silent.
 const TIKV_SWITCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,8 +86,21 @@ async fn verify(sides: [&Side; 2], args: &VerifyArgs, display: &Display) -> Resu
     if args.for_switch && !sides.iter().any(|side| side.is_tikv) {
         display.note("warning: --for-switch has no effect, since a switch between Basalt clusters needs no comparison");
     }
-    let options = VerifyOptions { repairs: args.repair, valid_for: args.for_switch.then_some(args.valid_for) };
-    Ok(report::compared(&mirror::verify(sides, (&args.read.options(), &options), display).await?, args.repair))
+    if args.export.is_some() && !args.allow_plaintext {
+        for side in sides {
+            Box::pin(refuse_plaintext(side, PLAINTEXT_REMEDY)).await?;
+        }
+    }
+    let file = args.export.as_deref().map(RepairFile::create).transpose()?;
+    let valid_for = args.for_switch.then_some(args.valid_for);
+    let options = (&args.read.options(), &VerifyOptions { repairs: args.repair, may_discard: args.discard, valid_for });
+    let compared = mirror::verify(sides, options, file.as_ref().map(|file| file as &dyn Saver), display).await;
+    let exported = file.as_ref().map(RepairFile::lines);
+    // The same command can then be repeated.
+    if let (Err(_), Some(path), Some(0)) = (&compared, &args.export, exported) {
+        drop(std::fs::remove_file(path));
+    }
+    Ok(report::compared(&compared?, args.repair, exported))
 }
 
 async fn switch(sides: [&Side; 2], args: &SwitchArgs, display: &Display) -> Result<Report> {
@@ -100,7 +115,7 @@ async fn switch(sides: [&Side; 2], args: &SwitchArgs, display: &Display) -> Resu
 
 async fn rewind(sides: [&Side; 2], args: &RewindArgs, display: &Display) -> Result<Report> {
     if args.export.is_some() && !args.allow_plaintext {
-        Box::pin(refuse_plaintext(sides[1], "put the export on an encrypted disk, and pass --allow-plaintext")).await?;
+        Box::pin(refuse_plaintext(sides[1], PLAINTEXT_REMEDY)).await?;
     }
     let exported = match &args.export {
         Some(path) => export::save(sides, path, &args.stopped.ids, display).await?,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use backup::Progress as _;
+use backup::{Moment, Progress as _};
 use base::Instant;
 use futures_util::future::join_all;
 use mirror::{Pair, Promotion, Side, State};
@@ -19,8 +19,9 @@ const PROBE_TIME: Duration = Duration::from_secs(2);
 pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &Display) -> Result<Report> {
     let standby = to.connect().await?;
     let record = standby.record().await?;
+    let mut primary = None;
     if !args.trial && record.role != MirrorRole::Independent {
-        check_primary(probe(from, &standby, &record).await?, (&standby, &record), args.force, display)?;
+        primary = check_primary(probe(from, &standby, &record).await?, (&standby, &record), args.force, display)?;
     }
     if !args.trial && record.role == MirrorRole::Trial && !args.discard {
         bail!(
@@ -30,10 +31,24 @@ pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &
     }
     let promotion = Promotion { is_trial: args.trial, is_forced: args.force, stopped_stores: args.stopped.ids.clone() };
     let rewound = mirror::promote(&standby, &promotion, display).await?;
+    if let Some(former) = primary {
+        display.note(&match mirror::fence_former([&standby, &former]).await {
+            Ok(true) => format!("{former} is fenced, and accepts no more writes"),
+            Ok(false) => format!("warning: {former} still accepts writes, which {standby} will not get"),
+            Err(error) => format!("warning: {former} may still accept writes, which {standby} will not get: {error}"),
+        });
+    }
+    if record.follows_ddl {
+        let since =
+            if record.verified_at == 0 { "the first copy".into() } else { Moment(record.verified_at).to_string() };
+        display.note(&format!(
+            "warning: TiKV's feed omits the imports and range deletes that are no DDL jobs; any since {since} are missing"
+        ));
+    }
     if record.is_primary() {
         return Ok(report::promoted_before(&standby, &rewound));
     }
-    if rewound.removed > 0 && standby.pd.log_task().await.is_ok_and(|task| task.is_some()) {
+    if rewound.removed > 0 && !standby.is_tikv && standby.pd.log_task().await.is_ok_and(|task| task.is_some()) {
         display.note("warning: the log backup may have commits that were removed, and so a gap; make a full backup");
     }
     Ok(report::promoted(&standby, &record.peer.endpoints, args.trial, &rewound))
@@ -43,23 +58,25 @@ pub(super) async fn run([from, to]: [Address; 2], args: &PromoteArgs, display: &
 enum Probe {
     /// The promotion is decided already, or the other cluster is no primary.
     Harmless,
-    Alive,
+    /// It responds, to this machine or only to `run`.
+    Alive(Option<Box<Side>>),
     /// This address of its PD accepts connections, but its role could not be read there.
     Listening(String),
     /// No cluster with its id responds at these addresses.
     Unreachable(String),
 }
 
+/// Returns the primary if it responds, and must be fenced.
 fn check_primary(
     probe: Probe,
     (standby, record): (&Side, &MirrorRecord),
     force: bool,
     display: &Display,
-) -> Result<()> {
+) -> Result<Option<Box<Side>>> {
     let primary = &record.peer.endpoints;
     let warning = match probe {
-        Probe::Harmless => return Ok(()),
-        Probe::Alive if !force => bail!(
+        Probe::Harmless => return Ok(None),
+        Probe::Alive(_) if !force => bail!(
             "the primary {primary} still responds, and a promotion would lose its later writes; use `basalt mirror \
              switch` or `promote --trial`, or keep its clients away and add --force"
         ),
@@ -67,18 +84,18 @@ fn check_primary(
             "the primary may be alive: {address} accepts connections, but has not told its role; if it uses TLS, give \
              --from-cacert, --from-cert and --from-key, or else keep its clients away and add --force"
         ),
-        Probe::Alive => format!("{primary} still responds and accepts writes, which {standby} will not get"),
+        Probe::Alive(Some(primary)) => return Ok(Some(primary)),
+        Probe::Alive(None) => format!("{primary} still responds and accepts writes, which {standby} will not get"),
         Probe::Listening(address) => format!("{address} accepts connections, so the primary may still accept writes"),
         Probe::Unreachable(tried) => format!("the primary does not respond at {tried}, and counts as lost"),
     };
     display.note(&format!("warning: {warning}"));
-    Ok(())
+    Ok(None)
 }
 
 /// Finds out whether a promotion would leave two primaries.
 async fn probe(mut from: Address, standby: &Side, record: &MirrorRecord) -> Result<Probe> {
-    let is_decided =
-        record.is_primary() || (record.role, record.next_role) == (MirrorRole::Rewinding, MirrorRole::Primary);
+    let is_decided = record.is_primary();
     let (deadline, recorded) =
         (executor::now() + PROBE_TIME, record.peer.endpoints.split(',').map(String::from).collect());
     let mut candidates: Vec<Vec<String>> = vec![std::mem::take(&mut from.endpoints), recorded];
@@ -98,7 +115,7 @@ async fn probe(mut from: Address, standby: &Side, record: &MirrorRecord) -> Resu
                 Ok(Pair { records: [other, _], .. })
                     if !is_decided && (other.is_primary() || other.generation == 0) =>
                 {
-                    return Ok(Probe::Alive);
+                    return Ok(Probe::Alive(Some(Box::new(primary))));
                 }
                 Ok(_) => return Ok(Probe::Harmless),
                 Err(_) => silent.extend(endpoints),
@@ -109,7 +126,7 @@ async fn probe(mut from: Address, standby: &Side, record: &MirrorRecord) -> Resu
     if is_decided {
         return Ok(Probe::Harmless);
     } else if record.role == MirrorRole::Standby && has_frontier_moved(standby, record, deadline).await? {
-        return Ok(Probe::Alive);
+        return Ok(Probe::Alive(None));
     }
     let listens = async |address: &String| {
         let dialed = executor::timeout(PROBE_TIME, Box::pin(net::Transport::dial(address, None))).await;

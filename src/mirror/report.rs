@@ -6,10 +6,12 @@ use anyhow::{Context as _, Result, bail};
 use backup::Moment;
 use indicatif::HumanBytes;
 use mirror::{Comparison, Difference, Rewound, Side, Switched};
-use pd_client::{MirrorRecord, MirrorRole};
+use pd_client::{ForeignCommits, MirrorRecord, MirrorRole};
 use serde_json::{Value, json};
 
 use crate::ctl::escape;
+
+const MAY_DIFFER: &str = "may differ";
 
 pub(super) struct Report {
     text: String,
@@ -39,8 +41,8 @@ pub(super) fn started([from, to]: [&Side; 2], is_new: bool) -> Report {
     Report::new(text, json!({ "started": is_new }))
 }
 
-pub(super) fn compared(result: &Comparison, has_repaired: bool) -> Report {
-    let Comparison { frontier, keys, bytes, differing, repaired, examples } = result;
+pub(super) fn compared(result: &Comparison, has_repaired: bool, exported: Option<u64>) -> Report {
+    let Comparison { frontier, keys, bytes, differing, repaired, examples, foreign, needs_consent } = result;
     let kind = |found: &Difference| match (found.is_in_source, found.is_in_target) {
         (true, true) => "different",
         (true, false) => "missing",
@@ -51,19 +53,38 @@ pub(super) fn compared(result: &Comparison, has_repaired: bool) -> Report {
     if has_repaired {
         text += &format!("\n  repaired   {repaired}");
     }
+    text.extend(exported.map(|lines| format!("\n  exported   {lines} changes")));
     text.extend(examples.iter().map(|found| format!("\n  {:10} {}", kind(found), escape::key(&found.key))));
     let examples: Vec<_> =
         examples.iter().map(|found| json!({ "key": hex::encode(&found.key), "kind": kind(found) })).collect();
     let json = json!({
         "frontier": frontier, "keys": keys, "bytes": bytes, "differing": differing, "repaired": repaired, "examples": examples,
+        "exported": exported, "foreign_commits": foreign,
     });
-    let remedy = if has_repaired {
+    let remedy = if *needs_consent {
+        "it may have their only copy, so add --repair with --export FILE to save them first, or with --discard"
+    } else if has_repaired {
         "something keeps changing them past the mirror"
     } else {
         "add --repair to give it the primary's keys, but back it up first if the primary may have lost data"
     };
     let failure = (*differing > 0).then(|| format!("{differing} keys differ on the standby; {remedy}"));
+    let failure = failure.or(foreign.map(|foreign| describe_foreign(&foreign)));
     Report { failure, ..Report::new(text, json) }
+}
+
+pub(super) fn describe_foreign(ForeignCommits { first, last }: &ForeignCommits) -> String {
+    format!(
+        "another client has committed to the standby from {} to {}, and the primary lacks those writes; stop it, and save \
+         them with `basalt mirror verify --repair --export FILE`",
+        Moment(*first),
+        Moment(*last)
+    )
+}
+
+/// Describes the moment up to which no key of a copy differs.
+pub(super) fn complete(ts: u64) -> String {
+    if ts == 0 { "up to no moment".into() } else { format!("up to {}", Moment(ts)) }
 }
 
 pub(super) fn switched([from, to]: [&Side; 2], Switched { frontier, pause }: &Switched) -> Report {
@@ -72,8 +93,12 @@ pub(super) fn switched([from, to]: [&Side; 2], Switched { frontier, pause }: &Sw
         None => format!("{to} is the primary since an earlier command, and {from} its standby"),
     };
     text += &format!("\n  switched at  {}", Moment(*frontier));
+    text += &format!("\n  complete     {}", complete(*frontier));
     text.extend(pause.map(|pause| format!("\n  pause        {:.2} s", pause.as_secs_f64())));
-    Report::new(text, json!({ "frontier": frontier, "pause_seconds": pause.map(|pause| pause.as_secs_f64()) }))
+    Report::new(
+        text,
+        json!({ "frontier": frontier, "complete_at": frontier, "pause_seconds": pause.map(|pause| pause.as_secs_f64()) }),
+    )
 }
 
 pub(super) fn promoted(side: &Side, peer: &str, is_trial: bool, rewound: &Rewound) -> Report {
@@ -84,14 +109,14 @@ pub(super) fn promoted(side: &Side, peer: &str, is_trial: bool, rewound: &Rewoun
         format!("later commits of {peer} are missing; keep the clients away from that cluster")
     };
     let text =
-        format!("{side} {role}, and has the commits up to {moment}\n{rest}{}", changed_ranges(rewound, "may differ"));
+        format!("{side} {role}, and has the commits up to {moment}\n{rest}{}", changed_ranges(rewound, MAY_DIFFER));
     Report::new(text, rewound_json(rewound))
 }
 
 pub(super) fn promoted_before(side: &Side, rewound: &Rewound) -> Report {
     let text =
         format!("{side} is already the primary; it took over with the commits up to {}", Moment(rewound.frontier));
-    Report::new(text + &changed_ranges(rewound, "may differ"), rewound_json(rewound))
+    Report::new(text + &changed_ranges(rewound, MAY_DIFFER), rewound_json(rewound))
 }
 
 pub(super) fn rewound([from, to]: [&Side; 2], rewound: Option<&Rewound>, exported: Option<u64>) -> Report {
@@ -119,7 +144,7 @@ pub(super) fn stopped(sides: &[(&Side, &MirrorRecord, Option<Rewound>)]) -> Repo
             format!("{side} accepts writes; its copy is INCOMPLETE, and of no single moment")
         }
         Some(rewound) => {
-            let (moment, ranges) = (Moment(rewound.frontier), changed_ranges(rewound, "may differ"));
+            let (moment, ranges) = (Moment(rewound.frontier), changed_ranges(rewound, MAY_DIFFER));
             format!("{side} accepts writes, and has the commits up to {moment}{ranges}")
         }
         None => format!("{side} has left the mirror"),
@@ -142,10 +167,12 @@ fn changed_ranges(rewound: &Rewound, label: &str) -> String {
     let line = |range: &client::KeyRange| {
         format!("\n  {label}  [\"{}\", \"{}\")", escape::key(&range.start), escape::key(&range.end))
     };
-    rewound.changed.iter().map(line).collect()
+    let is_short = label == MAY_DIFFER && rewound.complete_at < rewound.frontier;
+    let complete = is_short.then(|| format!("\n  complete    {}", complete(rewound.complete_at)));
+    complete.into_iter().chain(rewound.changed.iter().map(line)).collect()
 }
 
 fn rewound_json(rewound: &Rewound) -> Value {
     let ranges: Vec<_> = rewound.changed.iter().map(|range| [&range.start, &range.end].map(hex::encode)).collect();
-    json!({ "frontier": rewound.frontier, "removed": rewound.removed, "changed_ranges": ranges })
+    json!({ "frontier": rewound.frontier, "complete_at": rewound.complete_at, "removed": rewound.removed, "changed_ranges": ranges })
 }

@@ -7,11 +7,11 @@ use backup::Moment;
 use base::TimeStamp;
 use futures_util::future::join_all;
 use mirror::{Pair, Side, State};
-use pd_client::{MirrorRecord, MirrorRole};
+use pd_client::{MirrorDoubt, MirrorRecord, MirrorRole};
 use serde_json::{Value, json};
 
 use super::args::Address;
-use super::report::Report;
+use super::report::{self, Report};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The heartbeat of `run` is looked for this often, for as long as three of them take.
@@ -59,7 +59,12 @@ pub(super) async fn run(addresses: &[Address; 2]) -> Result<Report> {
     }
     let lines: String = rows.iter().map(|(name, value)| format!("\n  {name:12} {value}")).collect();
     let mut report = Report::new(summary + &lines, json);
-    report.failure = failures.into_iter().next();
+    let foreign =
+        records.iter().filter(|record| record.role != MirrorRole::Independent).min_by_key(|record| record.is_primary());
+    report.failure = failures
+        .into_iter()
+        .next()
+        .or(foreign.and_then(|record| record.foreign.as_ref()).map(report::describe_foreign));
     Ok(report)
 }
 
@@ -73,8 +78,14 @@ fn add_progress(
         (lag.filter(|_| record.frontier > 0).map(|lag| lag.as_secs_f64()), record.copied_regions);
     let is_copying = !record.pending.is_empty();
     let moment = |ts: u64| (ts > 0).then(|| Moment(ts).to_string());
+    let doubt =
+        |doubt: &MirrorDoubt| format!("{} ({})", doubt.cause, if doubt.is_running { "running" } else { "comparing" });
+    let doubts: Vec<String> = record.doubts.iter().map(doubt).collect();
     let shown = [
         ("frontier", moment(record.frontier).or(Some("none; the standby has no complete copy yet".into()))),
+        ("complete", (record.frontier > 0).then(|| report::complete(record.complete_at()))),
+        ("in doubt", Some(doubts.join(", ")).filter(|text| !text.is_empty())),
+        ("foreign", record.foreign.map(|foreign| format!("commits since {}", Moment(foreign.first)))),
         ("lag", lag.map(|lag| format!("{lag:.2} s"))),
         ("copy", is_copying.then(|| format!("{done} of {} regions", total.max(done)))),
         ("verified", moment(record.verified_at)),
@@ -84,6 +95,9 @@ fn add_progress(
     rows.extend(shown.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
     let fields = json!({
         "frontier": record.frontier,
+        "complete_at": record.complete_at(),
+        "in_doubt": doubts,
+        "foreign_commits": record.foreign,
         "checkpoint": record.checkpoint,
         "lag_seconds": lag,
         "copy": is_copying.then(|| json!({ "regions": done, "total_regions": total.max(done) })),

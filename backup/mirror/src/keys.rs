@@ -18,6 +18,16 @@ pub(crate) fn parts(api: ApiVersion, splits_at_r: bool) -> Vec<KeyRange> {
     }
 }
 
+/// Returns the transactional keys of which a TiKV's feed has the rows.
+pub(crate) fn in_tikv_feed(api: ApiVersion) -> Vec<KeyRange> {
+    parts(api, true).into_iter().filter(|part| *part != r_keys()).collect()
+}
+
+/// Returns the range of one key.
+pub(crate) fn single(key: &[u8]) -> KeyRange {
+    KeyRange::new(key, &[key, &[0]].concat())
+}
+
 /// Returns the pieces of `ranges` within each of `parts`. Both must be in order.
 pub(crate) fn cut(ranges: &[KeyRange], parts: &[KeyRange]) -> Vec<KeyRange> {
     ranges.iter().flat_map(|range| parts.iter().filter_map(|part| part.intersect(range))).collect()
@@ -48,6 +58,14 @@ pub(crate) fn to_stored(KeyRange { start, end }: KeyRange) -> StoredRange {
 
 pub(crate) fn from_stored(StoredRange { start, end }: &StoredRange) -> KeyRange {
     KeyRange { start: start.clone(), end: end.clone() }
+}
+
+pub(crate) fn all_to_stored(ranges: Vec<KeyRange>) -> Vec<StoredRange> {
+    ranges.into_iter().map(to_stored).collect()
+}
+
+pub(crate) fn all_from_stored(ranges: &[StoredRange]) -> Vec<KeyRange> {
+    ranges.iter().map(from_stored).collect()
 }
 
 /// Returns the user keys of a gap. That of an import starts at a version of its first key.

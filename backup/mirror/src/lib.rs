@@ -6,6 +6,7 @@
 //!   run/        the process that follows the primary, copies, reconciles, and publishes the frontier
 //!   rows/       reading and writing rows, on Basalt and on TiKV
 //!   pd_state/   keyspaces, safe points, TiDB's rules and resource groups
+//!   tidb        the keys and values in which TiDB keeps its DDL jobs
 //!   side/       one cluster: its record, its regions, its GC
 //!   pair        what two records mean together
 //! ```
@@ -25,10 +26,11 @@ mod roles;
 mod rows;
 mod run;
 mod side;
+mod tidb;
 
 pub use commands::{
-    Comparison, Copied, CopyMode, Difference, Lost, Promotion, RawDifference, RawMismatch, SwitchOptions, Switched,
-    VerifyOptions, copy, export, promote, rewind, start, stop, switch, verify,
+    Comparison, Copied, CopyMode, Difference, Lost, Promotion, RawDifference, RawMismatch, Saver, SwitchOptions,
+    Switched, VerifyOptions, copy, export, fence_former, promote, rewind, start, stop, switch, verify,
 };
 pub use error::{Error, Result};
 pub use options::Options;

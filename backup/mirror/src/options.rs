@@ -23,6 +23,9 @@ pub struct Options {
     /// The range deletes that may wait for a checkpoint. Beyond that, their ranges are compared instead.
     #[default(4096)]
     pub deletes_max: usize,
+    /// A range that has at least this much to delete is removed at once, and not key by key.
+    #[default(256 << 10)]
+    pub removal_bytes: usize,
     /// How often a copy records its progress.
     #[default(Duration::from_secs(10))]
     pub copy_step: Duration,

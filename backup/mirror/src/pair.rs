@@ -176,10 +176,16 @@ impl<'a> Pair<'a> {
             State::Rewinding(side) => {
                 format!("{} is becoming the standby; `basalt mirror run` finishes that", self.sides[side])
             }
+            State::Promoting(side) if self.records[side].next_role == MirrorRole::Primary => {
+                let (own, other) = named(side);
+                format!(
+                    "the promotion of {own} has not finished; repeat `basalt mirror promote --to {own}`, or cancel it with \
+                     `basalt mirror rewind --from {other} --to {own}`"
+                )
+            }
             State::Promoting(side) => {
                 let command = match self.records[side].next_role {
                     MirrorRole::Trial => "promote --trial",
-                    MirrorRole::Primary => "promote",
                     _ => "stop",
                 };
                 format!("{0} is about to accept writes; repeat `basalt mirror {command} --to {0}`", self.sides[side])
@@ -212,6 +218,17 @@ impl<'a> Pair<'a> {
     /// Returns the error of a command that does not apply in this state.
     pub(crate) fn refusal(&self) -> Error {
         Error::Refused(self.describe())
+    }
+
+    /// Checks that `target` accepts values as large as those of `source`, as far as their stores tell.
+    pub(crate) async fn check_sizes([source, target]: [&Side; 2]) -> Result<()> {
+        match try_join(source.entry_bytes_max(), target.entry_bytes_max()).await? {
+            (Some(needed), Some(found)) if found < needed => Err(Error::Refused(format!(
+                "{source} accepts writes of {needed} bytes, and {target} only of {found}; raise its \
+                 raftstore.raft-entry-max-size"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the clusters store their keys alike.

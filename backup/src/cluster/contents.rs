@@ -1,23 +1,31 @@
 //! Finds out whether a range has keys of some kind.
+//!
+//! Under API V1 both kinds share all CFs. In the default CF, a key counts as raw unless it has the form of a version.
+//! In the lock CF and the write CF, the value decides too.
 
-use base::codec::decode_memcomparable;
-use bytes::Bytes;
-use client::{Attempt, Failure, Region};
-use proto::command::DIRECT_SOURCE;
-use proto::kvrpcpb::{self as kv, ApiVersion};
+use std::time::Duration;
 
-use super::{Cluster, call_context};
+use client::{Attempt, Region};
+use futures_util::TryStreamExt as _;
+use mvcc::Cf;
+use mvcc::kinds::{has_txn_form, is_record};
+use proto::kvrpcpb::{self as kv, ApiVersion, KvPair};
+
+use super::raw::{Entries, RawCf};
+use super::{Cluster, REGIONS_IN_FLIGHT};
 use crate::range::KeyRange;
-use crate::scope::Scope;
-use crate::{Mode, Result};
+use crate::scope::{FURTHER_CFS, Scope};
+use crate::{Error, Mode, Result};
 
-/// Keys per request while looking for raw keys among the long values of transactions.
-const PAGE_KEYS: u32 = 1024;
+/// The keys of a region's sample.
+const SAMPLE_KEYS: usize = 1024;
+/// How long a mirror searches the write CF beyond its samples. That CF has every version of every transactional key.
+const WRITE_SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How to tell raw keys from the long values of transactions, which share the default CF under API V1.
+/// How to tell raw keys from the entries of transactions under API V1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// Counts both.
+    /// Like `Exhaustive`, but also counts the long values of transactions, as `RawChecksum` does.
     AnyKey,
     /// Looks for raw keys among the first keys of each region.
     Sample,
@@ -26,17 +34,18 @@ pub(crate) enum Depth {
 }
 
 impl Cluster {
-    /// Returns whether a cluster of API V1 has raw keys among the first keys of any region.
+    /// Returns whether a cluster of API V1 has raw keys. Searches all of the default CF and the lock CF. Of the write
+    /// CF, it searches the first keys of each region, and then as many others as it can in a minute.
     pub async fn has_raw_v1_keys(&self) -> Result<bool> {
-        let range = KeyRange::default();
-        let mut walk = self.walk("look for raw keys", range.clone());
-        let visit = async |region: &Region, part: &KeyRange| self.has_raw_keys(region, part, Depth::Sample).await;
-        while let Some(is_found) = walk.next(&visit).await? {
-            if is_found {
+        let scope = Scope { mode: Mode::Raw, api: self.api, range: KeyRange::default() };
+        for (cf, depth) in [(Cf::Default, Depth::Exhaustive), (Cf::Lock, Depth::Exhaustive), (Cf::Write, Depth::Sample)]
+        {
+            if self.has_keys_in(&scope, cf, depth).await? {
                 return Ok(true);
             }
         }
-        Ok(false)
+        let search = self.has_keys_in(&scope, Cf::Write, Depth::Exhaustive);
+        executor::timeout(WRITE_SEARCH_TIMEOUT, Box::pin(search)).await.unwrap_or(Ok(false))
     }
 
     /// Returns whether `scope` has a visible or locked key.
@@ -44,17 +53,9 @@ impl Cluster {
         if scope.mode == Mode::Txn && self.api == ApiVersion::V1ttl {
             return Ok(false);
         }
-        let ts = self.timestamp().await?;
-        for range in scope.readable_parts(&scope.range) {
-            let visit = async |region: &Region, _: &KeyRange| match scope.mode {
-                Mode::Txn => self.has_txn_keys(region, &range, ts).await,
-                Mode::Raw => self.has_raw_keys(region, &range, depth).await,
-            };
-            let mut walk = self.walk("look for keys", scope.stored(&range));
-            while let Some(is_found) = walk.next(&visit).await? {
-                if is_found {
-                    return Ok(true);
-                }
+        for &cf in std::iter::once(&Cf::Default).chain(scope.further_cfs()) {
+            if self.has_keys_in(scope, cf, depth).await? {
+                return Ok(true);
             }
         }
         Ok(false)
@@ -68,8 +69,55 @@ impl Cluster {
             let request = kv::ScanLockRequest { start_key, end_key, max_version, limit: 1, ..Default::default() };
             Ok(!self.send(region, &range.start, request).await?.locks.is_empty())
         };
-        let mut walk = self.walk("look for locks", range.encode());
-        while let Some(is_found) = walk.next(&visit).await? {
+        self.any_region("look for locks", range.encode(), visit).await
+    }
+
+    /// Returns whether the lock CF or the write CF has a record, or else a raw key, in a range of stored keys.
+    pub(crate) async fn has_further_entries(&self, region: &Region, stored: &KeyRange, kind: Mode) -> Attempt<bool> {
+        let entries = if kind == Mode::Raw { Entries::RawPairs } else { Entries::Pairs };
+        for cf in FURTHER_CFS {
+            let is_wanted = |pair: &KvPair| kind == Mode::Raw || is_record(cf, &pair.key, &pair.value);
+            if RawCf::new(self, cf).any(region, stored, (entries, usize::MAX), is_wanted).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// `cf` and `depth` matter only for raw keys.
+    async fn has_keys_in(&self, scope: &Scope, cf: Cf, depth: Depth) -> Result<bool> {
+        let ts = self.timestamp().await?;
+        for range in scope.readable_parts(&scope.range) {
+            let visit = async |region: &Region, stored: &KeyRange| match scope.mode {
+                Mode::Txn => self.has_txn_keys(region, (&range, stored), ts).await,
+                Mode::Raw => self.has_raw_keys(region, &range, cf, depth).await,
+            };
+            if self.any_region("look for keys", scope.stored(&range), visit).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Visits the regions of a range of stored keys, several at a time, until `visit` returns true.
+    async fn any_region(
+        &self,
+        action: &'static str,
+        stored: KeyRange,
+        visit: impl AsyncFn(&Region, &KeyRange) -> Attempt<bool>,
+    ) -> Result<bool> {
+        let visit = &visit;
+        let search = move |part: KeyRange| async move {
+            let mut walk = self.walk(action, part);
+            while let Some(is_found) = walk.next(visit).await? {
+                if is_found {
+                    return Ok(true);
+                }
+            }
+            Ok::<_, Error>(false)
+        };
+        let mut searches = Box::pin(self.region_parts(stored).map_ok(search).try_buffer_unordered(REGIONS_IN_FLIGHT));
+        while let Some(is_found) = searches.try_next().await? {
             if is_found {
                 return Ok(true);
             }
@@ -77,44 +125,33 @@ impl Cluster {
         Ok(false)
     }
 
-    /// The store limits the scan to the region. A key error means a lock, or a record that a raw client has written.
-    async fn has_txn_keys(&self, region: &Region, range: &KeyRange, version: u64) -> Attempt<bool> {
+    /// The store limits the scan to the region.
+    async fn has_txn_keys(
+        &self,
+        region: &Region,
+        (range, stored): (&KeyRange, &KeyRange),
+        version: u64,
+    ) -> Attempt<bool> {
         let (start_key, end_key) = (range.start.clone(), range.end.clone());
-        let context = client::direct_context();
-        let request =
-            kv::ScanRequest { context, start_key, end_key, version, limit: 1, key_only: true, ..Default::default() };
+        let request = kv::ScanRequest { start_key, end_key, version, limit: 1, key_only: true, ..Default::default() };
         let response = self.send(region, &range.start, request).await?;
-        Ok(!response.pairs.is_empty() || response.error.is_some())
-    }
-
-    async fn has_raw_keys(&self, region: &Region, range: &KeyRange, depth: Depth) -> Attempt<bool> {
-        let is_mixed = self.api == ApiVersion::V1 && depth != Depth::AnyKey;
-        let store = self.leader_of(region).await?;
-        let mut request = kv::RawScanRequest {
-            // A store that left the long values out would read them all for one page.
-            context: Some(kv::Context { request_source: DIRECT_SOURCE.into(), ..self.context(region, &range.start) }),
-            start_key: range.start.clone(),
-            end_key: range.end.clone(),
-            limit: if is_mixed { PAGE_KEYS } else { 1 },
-            key_only: true,
-            ..Default::default()
-        };
-        loop {
-            let response = store.raw_scan(call_context(), &request).await?;
-            client::check(response.region_error)?;
-            if let Some(error) = response.kvs.iter().find_map(|pair| pair.error.as_ref()) {
-                return Err(Failure::Unknown(error.abort.clone()));
-            }
-            if response.kvs.iter().any(|pair| !is_mixed || !is_versioned(&pair.key)) {
-                return Ok(true);
-            }
-            let Some(last) = response.kvs.last().filter(|_| depth == Depth::Exhaustive) else { return Ok(false) };
-            request.start_key = Bytes::from([&last.key[..], &[0]].concat());
+        let error = response.error.as_ref().or_else(|| response.pairs.first()?.error.as_deref());
+        // The scan may have taken a raw key for a malformed record.
+        if self.api == ApiVersion::V1 && error.is_some_and(|error| error.locked.is_none()) {
+            return Box::pin(self.has_further_entries(region, stored, Mode::Txn)).await;
         }
+        Ok(!response.pairs.is_empty() || error.is_some())
     }
-}
 
-/// Returns whether a key has the form of a transaction's: a memcomparable key and a timestamp.
-fn is_versioned(key: &[u8]) -> bool {
-    decode_memcomparable(key).is_ok_and(|(_, used)| key.len() == used + size_of::<u64>())
+    async fn has_raw_keys(&self, region: &Region, range: &KeyRange, cf: Cf, depth: Depth) -> Attempt<bool> {
+        let is_mixed = self.api == ApiVersion::V1;
+        // A store that left the transactions out would read all their entries for one page.
+        let (scan, checks_form) = match (cf, depth) {
+            (_, Depth::Sample) => ((Entries::Keys, SAMPLE_KEYS), is_mixed),
+            (Cf::Default, _) => ((Entries::Keys, usize::MAX), is_mixed && depth == Depth::Exhaustive),
+            _ => ((Entries::RawPairs, usize::MAX), false),
+        };
+        let is_raw = |pair: &KvPair| !checks_form || !has_txn_form(cf, &pair.key);
+        RawCf::new(self, cf).any(region, range, scan, is_raw).await
+    }
 }

@@ -4,17 +4,19 @@ pub(crate) mod claim;
 mod contents;
 pub(crate) mod gc;
 pub(crate) mod guard;
+pub(crate) mod raw;
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use net::ChannelConfig;
 use pd_client::PdClient;
 use proto::kvrpcpb::ApiVersion;
 use proto::rpc::CallContext;
 use serde_json::Value;
 
-use client::{Attempt, Client, Failure, Timeouts};
+use client::{Attempt, Client, Failure, Region, Timeouts};
 pub(crate) use contents::Depth;
 
 use crate::range::KeyRange;
@@ -23,6 +25,8 @@ use crate::{Error, Result, Selection};
 /// The time limit of a request that may read a whole region. Pings detect a dead store sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The regions that a search or a copy reads at a time. Each keeps a thread of its node busy.
+pub(crate) const REGIONS_IN_FLIGHT: usize = 8;
 
 /// A connection to a cluster, bound to one core.
 #[derive(derive_more::Deref, derive_more::From)]
@@ -92,6 +96,14 @@ impl Cluster {
             500.. => Err(Failure::Transient(cause())),
             _ => Err(Failure::Permanent(cause())),
         }
+    }
+
+    /// Divides a range of stored keys at the bounds of its regions, which it looks up one by one.
+    pub(crate) fn region_parts(&self, stored: KeyRange) -> impl Stream<Item = Result<KeyRange>> {
+        stream::try_unfold(self.walk("list the regions", stored), |mut walk| async move {
+            let part = walk.next(async |_: &Region, part: &KeyRange| Ok(part.clone())).await?;
+            Ok::<_, Error>(part.map(|part| (part, walk)))
+        })
     }
 
     /// Returns the number of regions that overlap a range of stored keys.

@@ -1,16 +1,18 @@
 //! The finished pieces of a running backup, and their copy in the storage.
 //!
-//! The file has the encoding of `backupmeta`, with the pieces in `ranges` and no `files`. Where the storage
-//! refuses to replace it, later copies get numbered names.
+//! The file has the encoding of `backupmeta`, with the pieces in `ranges` and only pair files in `files`. Where the
+//! storage refuses to replace it, later copies get numbered names.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
+use bytes::Bytes;
 use external_storage::ErrorKind;
 use futures_util::{StreamExt as _, stream};
-use proto::backup::{BackupMeta, BackupRange};
+use mvcc::Cf;
+use proto::backup::{BackupMeta, BackupRange, File};
 
-use crate::manifest::{Period, codec};
+use crate::manifest::{self, Period, codec};
 use crate::range::{Gaps, KeyRange};
 use crate::verify::FILES_IN_FLIGHT;
 use crate::{Archive, Result};
@@ -67,16 +69,25 @@ impl<'a> Checkpoint<'a> {
         period: Period,
     ) -> Result<Checkpoint<'a>> {
         let pieces = stream::iter(std::mem::take(&mut meta.ranges));
+        let pair_files = std::mem::take(&mut meta.files);
+        meta.raw_ranges.truncate(1);
         let (meta, gaps) = (RefCell::new(meta), RefCell::new(Gaps::new(range)));
         let number = Cell::new(latest_number(archive).await?);
         let checkpoint =
             Checkpoint { archive, meta, period, gaps, saved: Cell::new(None), number, added: Cell::new(0) };
-        let check = async |piece: BackupRange| (first_absent(archive, &piece).await, piece);
+        let check = async |piece: BackupRange| (first_absent(archive, &piece.files).await, piece);
         let mut checked = pieces.map(check).buffer_unordered(FILES_IN_FLIGHT);
         while let Some((absent, piece)) = checked.next().await {
             if absent?.is_none() {
                 checkpoint.add(piece);
             }
+        }
+        // The pair files of a CF must leave no gap.
+        for file in pair_files {
+            if first_absent(archive, std::slice::from_ref(&file)).await?.is_some() {
+                break;
+            }
+            checkpoint.add_pairs(file);
         }
         checkpoint.save().await?;
         Ok(checkpoint)
@@ -91,6 +102,16 @@ impl<'a> Checkpoint<'a> {
         is_new
     }
 
+    /// Records the next pair file of its CF.
+    pub(super) fn add_pairs(&self, file: File) {
+        manifest::add_pair_file(&mut self.meta.borrow_mut(), file);
+    }
+
+    /// Returns the key before which the pair files of `cf` are complete, if it has any.
+    pub(super) fn end_of_pairs(&self, cf: Cf) -> Option<Bytes> {
+        self.meta.borrow().files.iter().rfind(|file| file.cf == cf.name()).map(|file| file.end_key.clone())
+    }
+
     /// Returns the first `limit` ranges that no piece covers.
     pub(super) fn gaps(&self, limit: usize) -> Vec<KeyRange> {
         self.gaps.borrow().iter().take(limit).collect()
@@ -101,7 +122,8 @@ impl<'a> Checkpoint<'a> {
     }
 
     pub(super) fn pieces(&self) -> u64 {
-        self.meta.borrow().ranges.len() as u64
+        let meta = self.meta.borrow();
+        (meta.ranges.len() + meta.files.len()) as u64
     }
 
     /// Returns the start and the end version.
@@ -143,16 +165,17 @@ impl<'a> Checkpoint<'a> {
     pub(super) fn into_manifest(self) -> BackupMeta {
         assert!(self.is_complete(), "a backup with gaps must not be published");
         let mut meta = self.meta.into_inner();
+        let pair_files = std::mem::take(&mut meta.files);
         meta.ranges.sort_by(|a, b| a.start_key.cmp(&b.start_key));
-        meta.files = meta.ranges.drain(..).flat_map(|piece| piece.files).collect();
+        meta.files = meta.ranges.drain(..).flat_map(|piece| piece.files).chain(pair_files).collect();
         meta.backup_size = meta.files.iter().fold(0, |sum, file| file.size.saturating_add(sum));
         meta
     }
 }
 
-/// Returns the name of a file of `piece` that the storage lacks, or has with another size.
-pub(super) async fn first_absent(archive: &Archive, piece: &BackupRange) -> Result<Option<String>> {
-    for file in &piece.files {
+/// Returns the name of a file that the storage lacks, or has with another size.
+pub(super) async fn first_absent(archive: &Archive, files: &[File]) -> Result<Option<String>> {
+    for file in files {
         if archive.storage.size(&file.name).await? != Some(file.size) {
             return Ok(Some(file.name.clone()));
         }

@@ -147,6 +147,7 @@ impl Collector<'_> {
             let client = BackupClient::new(self.run.cluster.channel(store).await?);
             let mut context = CallContext::default();
             context.metadata.push(external_storage::BACKUP_PROGRESS_KEY, "1");
+            context.metadata.push(mvcc::backup::RAW_ONLY_KEY, "1");
             Ok(client.backup(context, &request).await?)
         };
         let mut responses = match call.await {
@@ -210,7 +211,7 @@ impl Collector<'_> {
     /// Records a piece, and returns whether it was new.
     async fn accept(&self, BackupResponse { start_key, end_key, files, .. }: BackupResponse) -> Result<bool> {
         let piece = BackupRange { start_key, end_key, files };
-        if let Some(name) = first_absent(self.run.archive, &piece).await? {
+        if let Some(name) = first_absent(self.run.archive, &piece.files).await? {
             return Err(Error::NotShared(format!("{}/{name}", self.run.archive)));
         }
         if !self.checkpoint.add(piece) {

@@ -1,10 +1,12 @@
 //! Makes a backup.
 //!
 //! `plan` decides what to copy, `place` reserves the storage, `checkpoint` keeps the finished pieces, and `collect`
-//! obtains the others from the stores. `backupmeta` is created last, and only if it does not exist.
+//! obtains the others from the stores. `further` copies the raw keys outside the default CF. `backupmeta` is created
+//! last, and only if it does not exist.
 
 mod checkpoint;
 mod collect;
+mod further;
 mod place;
 mod plan;
 
@@ -114,7 +116,11 @@ impl Run<'_> {
         self.progress.start("backing up", regions, Unit::Regions);
         self.progress.advance(checkpoint.pieces());
         let upkeep = async { try_join3(hold.keep(), checkpoint.keep(), interruption()).await.map(|(never, ..)| never) };
-        if let Err(error) = guarded(collect::collect(*self, &scope, &checkpoint), upkeep).await {
+        let copy = async {
+            collect::collect(*self, &scope, &checkpoint).await?;
+            self.copy_further_cfs(&scope, regions, &checkpoint).await
+        };
+        if let Err(error) = guarded(Box::pin(copy), upkeep).await {
             tidy(checkpoint.save()).await;
             return Err(error);
         }

@@ -11,7 +11,7 @@ use super::checkpoint::is_checkpoint;
 use crate::cluster::unique_id;
 use crate::log::Log;
 use crate::manifest::MANIFEST;
-use crate::{Archive, Error, Result};
+use crate::{Archive, Error, Result, pairs};
 
 const LOCK: &str = "backup.lock";
 const LOCK_NOTICE: &str = "This file reserves the directory for one backup. Do not delete it.";
@@ -56,7 +56,9 @@ pub(super) async fn reserve(archive: &Archive, cluster_id: u64) -> Result<String
 pub(super) async fn remove_leftovers(archive: &Archive, meta: &BackupMeta) -> Result<()> {
     let needed: BTreeSet<&str> = meta.files.iter().map(|file| file.name.as_str()).collect();
     let separator = archive.storage.store_separator();
-    let is_leftover = |name: &str| is_checkpoint(name) || is_data_file(name, separator) && !needed.contains(name);
+    let is_leftover = |name: &str| {
+        is_checkpoint(name) || (is_data_file(name, separator) || pairs::is_file_name(name)) && !needed.contains(name)
+    };
     for name in &files(archive, is_leftover).await? {
         archive.storage.delete(name).await?;
     }

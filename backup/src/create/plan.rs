@@ -89,7 +89,7 @@ impl Run<'_> {
                 Ok(mode)
             };
         }
-        // The search visits every region in turn, and can lead only to a warning.
+        // The search visits every region, and can lead only to a warning.
         let (other, limit) = (mode.other(), std::time::Duration::from_secs(60));
         let Ok(holds_other) = executor::timeout(limit, Box::pin(self.holds(other, Depth::Sample))).await else {
             self.progress.note(&format!("warning: stopped looking for {other} data, which this backup leaves out"));

@@ -10,6 +10,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use mvcc::Cf;
 use prost::Message as _;
 use proto::backup::{BackupMeta, File, MetaFile, RawRange};
 use proto::kvrpcpb::ApiVersion;
@@ -86,6 +87,8 @@ impl Period {
 pub(crate) struct Piece<'a> {
     pub(crate) range: KeyRange,
     pub(crate) files: Vec<&'a File>,
+    /// The CF of its one file, if that is a pair file.
+    pub(crate) further_cf: Option<Cf>,
 }
 
 /// The metadata of a finished backup.
@@ -121,21 +124,23 @@ impl Manifest {
         })
     }
 
-    /// Groups the files of a raw or transactional backup by their range, in key order.
+    /// Groups the files of a raw or transactional backup by their range, in key order. Pair files follow, CF by CF.
     pub(crate) fn pieces(&self, scope: &Scope) -> Result<Vec<Piece<'_>>> {
         let mut by_range = BTreeMap::<_, Vec<&File>>::new();
         for file in &self.meta.files {
-            by_range.entry((&file.start_key, &file.end_key)).or_default().push(file);
+            let further_cf = scope.further_cfs().iter().copied().find(|cf| cf.name() == file.cf);
+            by_range.entry((further_cf, &file.start_key, &file.end_key)).or_default().push(file);
         }
-        let (mut gaps, mut pieces) = (Gaps::new(&KeyRange::default()), Vec::new());
-        for ((start, end), files) in by_range {
+        let (mut gaps, mut pieces) = (BTreeMap::<Option<Cf>, Gaps>::new(), Vec::new());
+        for ((further_cf, start, end), files) in by_range {
             let range = KeyRange { start: start.clone(), end: end.clone() };
             let count = |cf: &str| files.iter().filter(|file| file.cf == cf).count();
             let long_values = if scope.mode == Mode::Txn { count(DEFAULT_CF).min(1) } else { 0 };
-            if !gaps.fill(&range) || count(scope.mode.cf()) != 1 || files.len() != 1 + long_values {
+            let is_new = gaps.entry(further_cf).or_insert_with(|| Gaps::new(&KeyRange::default())).fill(&range);
+            if !is_new || count(further_cf.map_or(scope.mode.cf(), Cf::name)) != 1 || files.len() != 1 + long_values {
                 return Err(Error::Invalid(format!("{MANIFEST} is damaged: the files of {range} do not fit together")));
             }
-            pieces.push(Piece { range, files });
+            pieces.push(Piece { range, files, further_cf });
         }
         Ok(pieces)
     }
@@ -156,6 +161,15 @@ pub(crate) fn describe(scope: &Scope, cluster_id: u64) -> BackupMeta {
     }
 }
 
+/// Adds a pair file to metadata from [`describe`]. Its CF gets a range too, so that release 0.4.0 refuses the backup.
+pub(crate) fn add_pair_file(meta: &mut BackupMeta, file: File) {
+    if meta.raw_ranges.iter().all(|range| range.cf != file.cf) {
+        let range = RawRange { cf: file.cf.clone(), ..meta.raw_ranges[0].clone() };
+        meta.raw_ranges.push(range);
+    }
+    meta.files.push(file);
+}
+
 /// Reverses [`describe`].
 ///
 /// # Errors
@@ -163,12 +177,18 @@ pub(crate) fn describe(scope: &Scope, cluster_id: u64) -> BackupMeta {
 pub(crate) fn scope_of(meta: &BackupMeta) -> Result<Scope> {
     let mode = mode_of(meta).ok_or(Error::Tables)?;
     let api = ApiVersion::try_from(meta.api_version).map_err(|_| unsupported("its API version is unknown"))?;
-    let range = match (mode, &meta.raw_ranges[..]) {
-        (Mode::Txn, []) => KeyRange::default(),
-        (_, [only]) if only.cf == mode.cf() => KeyRange::new(&only.start_key, &only.end_key),
-        _ => return Err(unsupported("it must have one key range, and raw data must be in the column family default")),
+    let keys = |range: &RawRange| KeyRange::new(&range.start_key, &range.end_key);
+    let scope = Scope { mode, api, range: meta.raw_ranges.first().map(keys).unwrap_or_default() };
+    let is_further =
+        |range: &RawRange| keys(range) == scope.range && scope.further_cfs().iter().any(|cf| cf.name() == range.cf);
+    let is_supported = match &meta.raw_ranges[..] {
+        [] => mode == Mode::Txn,
+        [first, others @ ..] => first.cf == mode.cf() && others.iter().all(is_further),
     };
-    Ok(Scope { mode, api, range })
+    if !is_supported {
+        return Err(unsupported("it must have one key range, and br's raw data must be in the column family default"));
+    }
+    Ok(scope)
 }
 
 fn mode_of(meta: &BackupMeta) -> Option<Mode> {

@@ -91,12 +91,28 @@ fn pieces_must_be_disjoint_and_complete() {
         (Mode::Raw, vec![("a", "b", "default"), ("c", "d", "default")], Some(vec![1, 1])),
         (Mode::Raw, vec![("a", "b", "default"), ("a", "b", "default")], None),
         (Mode::Raw, vec![("b", "a", "default")], None),
+        (Mode::Raw, vec![("a", "b", "write"), ("a", "b", "default"), ("a", "c", "lock")], Some(vec![1, 1, 1])),
+        (Mode::Raw, vec![("a", "c", "write"), ("b", "d", "write")], None),
+        (Mode::Raw, vec![("a", "b", "raft")], None),
     ] {
         let listed = files.iter().map(|(start, end, cf)| file(start, end, cf)).collect();
         let manifest = Manifest { meta: BackupMeta { files: listed, ..meta(mode) }, ..Default::default() };
         let pieces = manifest.pieces(&scope(mode)).ok();
         assert_eq!(pieces.map(|pieces| pieces.iter().map(|piece| piece.files.len()).collect()), expected, "{files:?}");
     }
+}
+
+#[test]
+fn each_further_cf_has_one_more_range() {
+    let mut meta = meta(Mode::Raw);
+    for (start, end, cf) in [("a", "b", "lock"), ("a", "b", "write"), ("b", "c", "write")] {
+        add_pair_file(&mut meta, file(start, end, cf));
+    }
+    assert_eq!(Vec::from_iter(meta.raw_ranges.iter().map(|range| range.cf.as_str())), ["default", "lock", "write"]);
+    assert_eq!(scope_of(&meta).expect("it is supported"), scope(Mode::Raw));
+    assert!(scope_of(&BackupMeta { api_version: ApiVersion::V2 as i32, ..meta.clone() }).is_err());
+    meta.raw_ranges.remove(0);
+    assert!(scope_of(&meta).is_err());
 }
 
 #[test]

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use backup_log::{Checkpoints, is_raw_key};
 use bytes::Bytes;
+use client::runs::{Merge, SortedRun};
 use proto::cdcpb::event::Row;
 
 use super::placement::Placement;
 use super::record::Record;
-use super::runs::{Merge, SortedRun};
 use super::sorter::Sorter;
 use crate::log::{Log, Query, Sink, Window};
 use crate::manifest::Manifest;

@@ -47,6 +47,9 @@ impl Checksum {
 impl Run<'_> {
     /// Compares the keys that are visible at `ts` in the range of `piece`, which must hold no others.
     pub(super) async fn compare(&self, piece: &PlacedPiece<'_>, ts: u64) -> Result<Comparison> {
+        if let Some(cf) = piece.further_cf {
+            return Box::pin(self.compare_pairs(cf, piece)).await;
+        }
         let is_raw = self.scope.mode == Mode::Raw;
         let Summary { checksum: crc, keys, bytes, .. } = Summary::of(&self.manifest.meta, piece.files.iter().copied());
         let expected = Checksum { crc, keys, bytes };
@@ -74,7 +77,7 @@ impl Run<'_> {
             let visit = async |region: &Region, stored: &KeyRange| match self.scope.user(stored) {
                 None => Ok(None),
                 Some(keys) if is_raw => self.raw_checksum(region, keys).await.map(Some),
-                Some(keys) => self.txn_checksum(region, part, keys, ts).await.map(Some),
+                Some(keys) => self.txn_checksum(region, part, keys, ts).await,
             };
             for range in self.scope.readable_parts(&part.target) {
                 let mut walk = self.cluster.walk("compute a checksum", self.scope.stored(&range));
@@ -131,7 +134,15 @@ impl Run<'_> {
         if response.error.is_empty() { Ok(sum) } else { Err(Failure::Unknown(response.error)) }
     }
 
-    async fn txn_checksum(&self, region: &Region, part: &Part, keys: KeyRange, start_ts: u64) -> Attempt<Checksum> {
+    /// Returns `None` if raw keys among the records stop the coprocessor.
+    async fn txn_checksum(
+        &self,
+        region: &Region,
+        part: &Part,
+        keys: KeyRange,
+        start_ts: u64,
+    ) -> Attempt<Option<Checksum>> {
+        let stored = keys.encode();
         // Any rule makes the keyspace prefix count, as it does in the files.
         let rule =
             tipb::ChecksumRewriteRule { old_prefix: part.old_prefix.clone(), new_prefix: part.new_prefix.clone() };
@@ -150,9 +161,11 @@ impl Run<'_> {
             return Err(Failure::Transient(format!("a client has locked \"{}\"", lock.key.escape_ascii())));
         }
         if !response.other_error.is_empty() {
-            return Err(Failure::Unknown(response.other_error));
+            let is_mixed = self.scope.api == ApiVersion::V1
+                && Box::pin(self.cluster.has_further_entries(region, &stored, Mode::Raw)).await?;
+            return if is_mixed { Ok(None) } else { Err(Failure::Unknown(response.other_error)) };
         }
         let sum = tipb::ChecksumResponse::decode(response.data).map_err(|error| Failure::Unknown(error.to_string()))?;
-        Ok(Checksum { crc: sum.checksum, keys: sum.total_kvs, bytes: sum.total_bytes })
+        Ok(Some(Checksum { crc: sum.checksum, keys: sum.total_kvs, bytes: sum.total_bytes }))
     }
 }

@@ -24,8 +24,8 @@ impl Run<'_> {
     pub(super) async fn clear(&self, ranges: impl Iterator<Item = &KeyRange>, ts: Option<u64>) -> Result<()> {
         let mut parts = Vec::new();
         for range in ranges.flat_map(|target| self.scope.readable_parts(target)) {
-            let mut walk = self.cluster.walk("list the regions", range.encode());
-            while let Some(stored) = walk.next(async |_, part| Ok(part.clone())).await? {
+            let mut regions = Box::pin(self.cluster.region_parts(range.encode()));
+            while let Some(stored) = regions.try_next().await? {
                 parts.push((range.clone(), stored));
             }
         }

@@ -21,6 +21,9 @@ const INGEST_ATTEMPTS: usize = 10;
 impl Run<'_> {
     /// Ingests the selected keys of `piece`, versioned ones at `ts`. Doing so twice is harmless.
     pub(super) async fn ingest(&self, piece: &PlacedPiece<'_>, ts: u64) -> Result<()> {
+        if let Some(cf) = piece.further_cf {
+            return Box::pin(self.put_pairs(cf, piece)).await;
+        }
         for part in &piece.parts {
             self.ingest_part(&piece.files, part, ts).await?;
         }

@@ -66,9 +66,10 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Gives each piece a region of its own, splits at `more` keys, and spreads the new regions while they are empty.
+    /// Gives each piece of SSTs its own region, splits at `more` keys, and spreads the regions while they are empty.
     pub(super) async fn split_and_scatter(&self, more: &[Bytes]) -> Result<()> {
-        let starts = self.pieces.iter().map(|piece| &piece.parts[0].target.start).chain(more);
+        let ingested = self.pieces.iter().filter(|piece| piece.further_cf.is_none());
+        let starts = ingested.map(|piece| &piece.parts[0].target.start).chain(more);
         let mut keys: Vec<Bytes> = starts.filter(|start| **start > self.scope.range.start).cloned().collect();
         keys.sort_unstable();
         keys.dedup();

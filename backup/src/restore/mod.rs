@@ -2,7 +2,8 @@
 //!
 //! `placement` matches the keyspaces. `record` decides whether the range may be written, and keeps the progress in PD.
 //! `layout` prepares the regions. `ingest` loads one piece through `download`, and `checksum` compares it with the backup.
-//! `changes` reads a log backup, through `sorter` and `runs`, and `replay` writes the result in each `batch`.
+//! `changes` reads a log backup, through `sorter`, and `replay` writes the result in each `batch`.
+//! `further` writes and compares the raw keys outside the default CF.
 //! `clear` deletes keys, and `foreign` looks for the writes of others. `period` tells watches of the restore.
 //!
 //! Versioned data is ingested at a new timestamp of the target. With its original timestamps, it could be hidden by
@@ -15,13 +16,13 @@ mod checksum;
 mod clear;
 mod download;
 mod foreign;
+mod further;
 mod ingest;
 mod layout;
 mod period;
 mod placement;
 mod record;
 mod replay;
-mod runs;
 mod sorter;
 mod subscribers;
 
@@ -29,7 +30,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use base::Instant;
+use base::{Instant, TokenBucket};
 use futures_util::future::try_join4;
 use futures_util::{StreamExt as _, stream};
 use proto::kvrpcpb::ApiVersion;
@@ -130,6 +131,8 @@ struct Run<'a> {
     limited_stores: RefCell<BTreeSet<u64>>,
     /// When each store that does not respond was last tried.
     unreachable_stores: RefCell<BTreeMap<u64, Instant>>,
+    /// The rate limit of the pair files, which no store downloads.
+    pair_limiter: TokenBucket,
 }
 
 /// Restores the backup in `archive`, or continues an interrupted restore of it. SIGINT and SIGTERM interrupt it.
@@ -181,7 +184,9 @@ async fn plan_and_run(
         concurrency,
         limited_stores,
         unreachable_stores,
+        pair_limiter: TokenBucket::new(options.bytes_per_second, 0),
     };
+    run.refuse_pairs_for_tikv().await?;
     run.refuse_subscribers().await?;
     run.refuse_keys_of_other_api(&source, &placement, &all_pieces).await?;
     run.refuse_unmatched(&placement.unmatched, &all_pieces).await?;

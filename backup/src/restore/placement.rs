@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use mvcc::Cf;
 use proto::backup::File;
 use proto::kvrpcpb::ApiVersion;
 
@@ -76,6 +77,8 @@ pub(super) struct PlacedPiece<'a> {
     pub(super) parts: Vec<Part>,
     /// Whether all keys of the files are selected.
     pub(super) is_whole: bool,
+    /// See [`Piece::further_cf`].
+    pub(super) further_cf: Option<Cf>,
 }
 
 /// Where the selected keys belong.
@@ -244,7 +247,8 @@ impl Placement {
         let parts: Vec<Part> = parts.filter_map(|part| part.within(&piece.range)).collect();
         let is_whole = self.selected.covers(&piece.range)
             && piece.range.overlapping(&self.skipped, |range| range).next().is_none();
-        (!parts.is_empty()).then(|| PlacedPiece { files: piece.files.clone(), parts, is_whole })
+        let further_cf = piece.further_cf;
+        (!parts.is_empty()).then(|| PlacedPiece { files: piece.files.clone(), parts, is_whole, further_cf })
     }
 }
 

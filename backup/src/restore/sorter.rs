@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
+use client::runs::{Merge, SAMPLE_BYTES, SortedRun};
 use encryption::{Encryption, Method};
 use executor::{Class, Task};
 
-use super::runs::{Merge, SAMPLE_BYTES, SortedRun};
 use crate::{Error, Result};
 
 /// This many files of one level are merged into one of the next, which bounds the open files and their blocks.

@@ -38,7 +38,9 @@ pub use gc_keys::{GcKey, GcKeyKind};
 pub use heartbeat::PdEvent;
 pub use log_task::{LogReport, LogTask};
 pub use members::PdOptions;
-pub use mirror::{MirrorGap, MirrorPeer, MirrorRecord, MirrorRole, StoredRange};
+pub use mirror::{
+    ForeignCommits, MirrorDoubt, MirrorGap, MirrorHole, MirrorPeer, MirrorRecord, MirrorRole, StoredRange,
+};
 pub use notices::Notice;
 pub use proto::Watermarks;
 pub use rpc::StoreStart;

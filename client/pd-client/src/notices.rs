@@ -74,12 +74,23 @@ impl MirrorRecord {
                 "mirror-trial",
                 format!("{peer} is in a trial, and gets no changes until it ends"),
             ));
+        } else if role == MirrorRole::Fenced && self.fence_ms == 0 {
+            let text = format!("the cluster accepts no writes, because {peer} has replaced it as the primary");
+            notices.push(Notice::warning("mirror-fenced", text));
         } else if role == MirrorRole::Fenced {
             let text = format!("the cluster accepts no writes while its mirror switches to {peer}");
             notices.push(Notice::warning("mirror-fenced", text));
         } else if role != MirrorRole::Independent && self.frontier == 0 {
             let text = format!("this {role}'s mirror with {peer} has no complete copy yet");
             notices.push(Notice::warning("mirror-copying", text));
+        }
+        if self.foreign.is_some() && role != MirrorRole::Independent {
+            let text = format!("another client has written to the standby {peer}; see `basalt mirror status`");
+            notices.push(Notice::problem("mirror-foreign-commits", text));
+        }
+        if let Some(doubt) = self.doubts.first().filter(|_| role != MirrorRole::Independent) {
+            let text = format!("the standby may lack changes of {}; see `basalt mirror status`", doubt.cause);
+            notices.push(Notice::warning("mirror-incomplete", text));
         }
         if lag >= MIRROR_LAG_MAX {
             let cause = if self.obstacle.is_empty() { "see `basalt mirror status`" } else { &self.obstacle };

@@ -34,6 +34,13 @@ pub async fn api_version(store: &Store, tls: Option<&net::Tls>) -> Result<ApiVer
     }
 }
 
+/// Reads a store's `raft-entry-max-size` from its status port, as text like `8MiB`.
+pub async fn entry_size_limit(store: &Store, tls: Option<&net::Tls>) -> Result<String, String> {
+    let config: Value = serde_json::from_slice(&page(store, tls, "/config").await?).unwrap_or_default();
+    let size = config["raftstore"]["raft-entry-max-size"].as_str().map(String::from);
+    size.ok_or_else(|| "its /config has no raftstore.raft-entry-max-size".into())
+}
+
 /// Fails if a TiKV store reports a change feed: a raw write of API V1 to a subscribed region ends the store.
 pub async fn check_raw_writes(stores: &[Store], tls: Option<&net::Tls>) -> Result<(), String> {
     let with_feed = async |store: &Store| {

@@ -3,18 +3,20 @@
 //! Each key is in one subscription or one *gap*. A subscription that ends leaves a gap at its resolved timestamp, from
 //! which the next ones start. The lowest timestamp of them all is that of the feed.
 
+mod change;
 mod locks;
 mod sorter;
 mod subscription;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
 use base::Instant;
+use bytes::Bytes;
 use proto::cdcpb::change_data_request::KvApi;
 use proto::cdcpb::event::Event;
 use proto::cdcpb::{self, ChangeDataClient, ChangeDataEvent, ChangeDataRequest};
@@ -22,8 +24,8 @@ use proto::kvrpcpb::ScanLockRequest;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
 use crate::{Attempt, Client, Error, Extras, Failure, KeyRange, LockPolicy, Region};
+pub use change::{Change, DeletedRange};
 use sorter::Sorter;
-pub use sorter::{Change, DeletedRange};
 use subscription::Subscription;
 
 /// The version of TiCDC whose protocol this speaks.
@@ -50,7 +52,7 @@ pub struct FeedOptions {
     pub is_raw: bool,
     /// The feed has the changes above this timestamp.
     pub checkpoint: u64,
-    /// Memory for sorting. A larger backlog is read in several passes. An [unsorted](ChangeFeed::unsorted) feed has this
+    /// Memory for sorting. A larger backlog waits in temporary files. An [unsorted](ChangeFeed::unsorted) feed has this
     /// much for one batch of changes, and again for the prewrites that await their commits.
     pub sort_bytes: usize,
     /// The further kinds of changes. TiKV and release 0.3.0 send none.
@@ -70,6 +72,8 @@ pub struct ChangeFeed<'a> {
     subscriptions: BTreeMap<(u64, u64), Subscription>,
     /// Encoded ranges with their checkpoints.
     gaps: Vec<(KeyRange, u64)>,
+    /// The encoded keys at which the next subscriptions must end, because a scan across them was interrupted.
+    cuts: BTreeSet<Bytes>,
     retry_at: Instant,
     request_id: u64,
     sorter: Sorter,
@@ -96,6 +100,7 @@ impl<'a> ChangeFeed<'a> {
             streams: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
             gaps: vec![(options.range.encode(), options.checkpoint)],
+            cuts: BTreeSet::new(),
             retry_at: executor::now(),
             request_id: 0,
             sorter: Sorter::new(options.sort_bytes),
@@ -129,15 +134,21 @@ impl<'a> ChangeFeed<'a> {
         self.request_id > 1 || !self.gaps.is_empty()
     }
 
+    /// Returns whether the feed has only ever had one subscription, whose scan sends its keys in order.
+    pub fn is_one_scan(&self) -> bool {
+        !self.was_interrupted() && self.subscriptions.len() == 1
+    }
+
     /// Returns the last obstacle since the feed has advanced.
     pub fn last_failure(&self) -> Option<&str> {
         self.last_failure.as_deref()
     }
 
-    /// Returns the next changes, ordered by timestamp and key, or none after a short wait. It is not cancel-safe.
+    /// Returns the next changes, ordered by timestamp and key, or none after a short wait. Those of one timestamp may take
+    /// several calls. It is not cancel-safe.
     ///
     /// # Errors
-    /// A store refuses the feed for good, or breaks the protocol. All other failures are retried without limit.
+    /// A store refuses the feed for good or breaks the protocol, or a temporary file fails. All other failures are retried without limit.
     pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
         if self.batch.is_some() {
             let used: usize = self.subscriptions.values().map(|part| part.prewrite_bytes).sum();
@@ -152,24 +163,31 @@ impl<'a> ChangeFeed<'a> {
             self.retry_at = executor::now() + RETRY_PAUSE;
         }
         self.receive().await?;
-        let (subscribed, gaps) =
-            (self.subscriptions.values().map(|part| part.resolved), self.gaps.iter().map(|gap| gap.1));
-        let resolved = subscribed.chain(gaps).fold(self.sorter.ceiling, u64::min);
+        let received = self.received();
+        let (changes, resolved) = match &mut self.batch {
+            Some(batch) => (std::mem::take(batch).0, received),
+            None => self.sorter.take_up_to(received).await.map_err(|error| {
+                refused(format!("failed to keep the backlog in a temporary file: {error}; set TMPDIR to a larger disk"))
+            })?,
+        };
         if resolved > self.options.checkpoint {
             (self.options.checkpoint, self.last_failure) = (resolved, None);
         }
-        if resolved == self.sorter.ceiling {
-            (self.streams, self.subscriptions) = Default::default();
-            (self.gaps, self.sorter.ceiling) = (vec![(self.options.range.encode(), resolved)], u64::MAX);
-        }
-        Ok(self.batch.as_mut().map_or_else(|| self.sorter.take_up_to(resolved), |batch| std::mem::take(batch).0))
+        Ok(changes)
+    }
+
+    /// Returns the timestamp up to which all changes have arrived.
+    fn received(&self) -> u64 {
+        let subscribed = self.subscriptions.values().map(|part| part.resolved);
+        subscribed.chain(self.gaps.iter().map(|gap| gap.1)).min().unwrap_or(self.options.checkpoint)
     }
 
     async fn fill_gaps(&mut self) -> Result<(), Error> {
         // Joining neighbours gives a merged region one subscription.
         self.gaps.sort_by(|a, b| a.0.start.cmp(&b.0.start));
+        let cuts = std::mem::take(&mut self.cuts);
         self.gaps.dedup_by(|next, gap| {
-            let is_adjacent = gap.0.end == next.0.start;
+            let is_adjacent = gap.0.end == next.0.start && !cuts.contains(&next.0.start);
             if is_adjacent {
                 *gap = (gap.0.hull(&next.0), gap.1.min(next.1));
             }
@@ -246,13 +264,14 @@ impl<'a> ChangeFeed<'a> {
             ..Default::default()
         };
         requests.send(&request).await?;
-        self.subscriptions
-            .insert(id, Subscription::new(store, part.clone(), checkpoint_ts, self.options.extras.commits_only));
+        let takes_late_rows = self.options.extras.commits_only || self.batch.is_some();
+        self.subscriptions.insert(id, Subscription::new(store, part.clone(), checkpoint_ts, takes_late_rows));
         Ok(part)
     }
 
     async fn receive(&mut self) -> Result<(), Error> {
-        let mut deadline = executor::now() + RETRY_PAUSE;
+        let has_backlog = self.sorter.has_backlog(self.received());
+        let mut deadline = executor::now() + if has_backlog { GATHER_TIME } else { RETRY_PAUSE };
         while let Some(now) = Some(executor::now()).filter(|now| *now < deadline) {
             let one_of_each = poll_fn(|cx| {
                 self.resolving.take_if(|work| work.as_mut().poll(cx).is_ready());
@@ -272,7 +291,8 @@ impl<'a> ChangeFeed<'a> {
                     }
                 }
             }
-            if self.batch.as_ref().is_some_and(|(_, bytes)| *bytes >= self.options.sort_bytes) {
+            if self.sorter.is_full() || self.batch.as_ref().is_some_and(|(_, bytes)| *bytes >= self.options.sort_bytes)
+            {
                 break;
             }
             deadline = deadline.min(executor::now() + GATHER_TIME);
@@ -309,7 +329,17 @@ impl<'a> ChangeFeed<'a> {
                     }
                     self.last_failure = Some(format!("region {region_id} {}", retryable_cause(error)?));
                     let part = part.remove();
-                    self.gaps.push((part.range, part.resolved));
+                    // TiKV scans the whole region for each raw subscription.
+                    let Some(cut) = part.interrupted_at().filter(|_| !self.options.is_raw) else {
+                        self.gaps.push((part.range, part.resolved));
+                        continue;
+                    };
+                    // What has interrupted the scan may recur. Two shorter scans get further, and it may concern only one.
+                    base::rare::reached("a feed divides an interrupted scan");
+                    let KeyRange { start, end } = part.range;
+                    let halves = [KeyRange { start, end: cut.clone() }, KeyRange { start: cut.clone(), end }];
+                    self.gaps.extend(halves.map(|half| (half, part.resolved)));
+                    self.cuts.insert(cut);
                 }
                 _ => {}
             }

@@ -1,104 +1,187 @@
-//! Puts changes into commit order, in bounded memory.
+//! Puts changes into commit order. What exceeds its memory waits in encrypted temporary files.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use bytes::Bytes;
+use encryption::{Encryption, Method};
+use executor::Class;
+use prost::Message as _;
+use proto::cdcpb::event::Row;
 
-/// A committed put or delete, or a range delete.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Change {
-    /// The commit timestamp, or the version of a raw key.
-    pub commit_ts: u64,
-    /// The transaction. A raw key has its version.
-    pub start_ts: u64,
-    /// The marks of the transaction's source.
-    pub txn_source: u64,
-    /// The key, with its keyspace's prefix.
-    pub key: Bytes,
-    /// `None` for a delete.
-    pub value: Option<Bytes>,
-    /// The previous value of a transactional key; empty if it had none.
-    pub old_value: Bytes,
-    /// When a raw value expires, in Unix seconds; 0 for never.
-    pub expires: u64,
-    /// Set if all keys of a range are deleted, which starts at `key`.
-    pub range: Option<Box<DeletedRange>>,
-}
+use super::{Change, DeletedRange};
+use crate::runs::{Merge, Record, SortedRun};
 
-/// The rest of a range delete. It may come in several parts with one timestamp.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeletedRange {
-    /// The key after the range; empty if unbounded.
-    pub end: Bytes,
-    /// Whether it may have removed changes before the feed, or the one that this resumes, had read them.
-    pub is_incomplete: bool,
-    /// Whether it stands for any number of earlier deletes within the range. Only [`Extras::commits_only`] allows that.
-    ///
-    /// [`Extras::commits_only`]: crate::Extras::commits_only
-    pub is_unknown: bool,
-}
+/// At this many files, the smaller half is merged into one. That bounds the open files and their blocks.
+const FILES_MAX: usize = 64;
 
-impl Change {
-    pub(super) fn bytes(&self) -> usize {
-        2 * size_of::<Change>() + self.key.len() + self.value.as_ref().map_or(0, Bytes::len) + self.old_value.len()
-    }
-}
+/// The timestamp and the key of a change.
+type Position = (u64, Bytes);
 
-/// Keeps the oldest changes that fit, and always all those of the first timestamp.
 pub(super) struct Sorter {
-    changes: BTreeMap<(u64, Bytes), Change>,
+    changes: BTreeMap<Position, Change>,
     bytes: usize,
     bytes_max: usize,
-    /// The changes above this timestamp are discarded, and must be fetched again.
-    pub(super) ceiling: u64,
+    files: Merge,
+    /// Created at the first spill.
+    encryption: Option<Encryption>,
+}
+
+/// The value of a change's record in a file. The record's key has its position.
+#[derive(prost::Message)]
+struct Spilled {
+    #[prost(uint64, repeated, tag = "1")]
+    numbers: Vec<u64>,
+    #[prost(bytes = "bytes", optional, tag = "2")]
+    value: Option<Bytes>,
+    #[prost(bytes = "bytes", tag = "3")]
+    old_value: Bytes,
+    #[prost(bytes = "bytes", optional, tag = "4")]
+    range_end: Option<Bytes>,
+    #[prost(bool, repeated, tag = "5")]
+    range_flags: Vec<bool>,
+}
+
+fn to_row(change: Change) -> Row {
+    let Change { commit_ts, start_ts, txn_source, key, value, old_value, expires, range } = change;
+    let range_flags =
+        range.iter().flat_map(|range| [range.is_incomplete, range.is_unknown, range.is_destruction, range.is_import]);
+    let (numbers, range_flags) = (vec![start_ts, txn_source, expires], range_flags.collect());
+    let value = Spilled { numbers, value, old_value, range_end: range.map(|range| range.end), range_flags };
+    let key = [&commit_ts.to_be_bytes()[..], &key].concat();
+    Row { commit_ts, key: key.into(), value: value.encode_to_vec().into(), ..Row::default() }
+}
+
+fn position_of(record: Record<'_>) -> Position {
+    (record.ts(), Bytes::copy_from_slice(&record.key()[size_of::<u64>()..]))
+}
+
+fn to_change(record: Record<'_>) -> io::Result<Change> {
+    let Spilled { numbers, value, old_value, range_end, range_flags } = Spilled::decode(record.change().1)?;
+    let [start_ts, txn_source, expires] = numbers[..].try_into().map_err(io::Error::other)?;
+    let [is_incomplete, is_unknown, is_destruction, is_import] = range_flags[..].try_into().unwrap_or_default();
+    let range =
+        range_end.map(|end| Box::new(DeletedRange { end, is_incomplete, is_unknown, is_destruction, is_import }));
+    let (commit_ts, key) = position_of(record);
+    Ok(Change { commit_ts, start_ts, txn_source, key, value, old_value, expires, range })
 }
 
 impl Sorter {
     pub(super) fn new(bytes_max: usize) -> Sorter {
-        Sorter { changes: BTreeMap::new(), bytes: 0, bytes_max, ceiling: u64::MAX }
+        Sorter { changes: BTreeMap::new(), bytes: 0, bytes_max, files: Merge::default(), encryption: None }
     }
 
     /// Adds a change, which may be a repetition.
     pub(super) fn insert(&mut self, change: Change) {
-        if change.commit_ts > self.ceiling {
-            return;
-        }
         self.bytes += change.bytes();
         self.bytes -= self.changes.insert((change.commit_ts, change.key.clone()), change).map_or(0, |old| old.bytes());
-        let first_ts = self.changes.keys().next().map_or(0, |(ts, _)| *ts);
-        while let Some(last) = self.changes.last_entry()
-            && last.key().0 > if self.bytes > self.bytes_max { first_ts } else { self.ceiling }
-        {
-            self.ceiling = last.key().0 - 1;
-            self.bytes -= last.remove().bytes();
-        }
     }
 
-    pub(super) fn take_up_to(&mut self, ts: u64) -> Vec<Change> {
-        let pop = || self.changes.first_entry().filter(|first| first.key().0 <= ts).map(|first| first.remove());
-        std::iter::from_fn(pop).inspect(|change| self.bytes -= change.bytes()).collect()
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes > self.bytes_max
     }
+
+    /// Returns whether a file has a change up to `ts`.
+    pub(super) fn has_backlog(&self, ts: u64) -> bool {
+        self.files.peek().is_some_and(|record| record.ts() <= ts)
+    }
+
+    /// Returns the first changes up to `ts`, and the timestamp up to which there are no others. Changes up to `ts` must
+    /// not be inserted any more.
+    pub(super) async fn take_up_to(&mut self, ts: u64) -> io::Result<(Vec<Change>, u64)> {
+        let mut next = None;
+        if self.has_backlog(ts) {
+            let (mut files, bytes) = (std::mem::take(&mut self.files), self.bytes_max / 2);
+            let read;
+            (read, self.files) =
+                executor::blocking(Class::Foreground, move || (take(&mut files, ts, bytes), files)).await;
+            read?.into_iter().for_each(|change| self.insert(change));
+            next = self.files.peek().filter(|record| record.ts() <= ts).map(position_of);
+        }
+        let is_due = |position: &Position| position.0 <= ts && next.as_ref().is_none_or(|next| position < next);
+        let pop = || self.changes.first_entry().filter(|first| is_due(first.key())).map(|first| first.remove());
+        let changes = std::iter::from_fn(pop).inspect(|change| self.bytes -= change.bytes()).collect();
+        if self.is_full() {
+            self.spill().await?;
+        }
+        Ok((changes, next.map_or(ts, |(next_ts, _)| next_ts - 1)))
+    }
+
+    async fn spill(&mut self) -> io::Result<()> {
+        base::rare::reached("a feed spills its backlog");
+        let new_key = || Encryption::default().with_temporary_key(Method::Aes256Ctr);
+        let (changes, encryption) =
+            (std::mem::take(&mut self.changes), self.encryption.get_or_insert_with(new_key).clone());
+        let mut runs = self.files.take_smallest(if self.files.runs() >= FILES_MAX { FILES_MAX / 2 } else { 0 });
+        let work = move || {
+            runs.push(SortedRun::of(&changes.into_values().map(to_row).collect::<Vec<_>>()));
+            SortedRun::spill(runs, encryption)
+        };
+        let mut run = executor::blocking(Class::Foreground, work).await?;
+        (self.bytes, run.samples) = Default::default();
+        self.files.add(run);
+        Ok(())
+    }
+}
+
+/// Reads about `bytes` of the changes up to `ts`, and at least one.
+fn take(files: &mut Merge, ts: u64, bytes: usize) -> io::Result<Vec<Change>> {
+    let (mut changes, mut taken) = (Vec::new(), 0);
+    while let Some(record) = files.peek().filter(|record| record.ts() <= ts && taken <= bytes) {
+        let change = to_change(record)?;
+        taken += change.bytes();
+        changes.push(change);
+        files.advance()?;
+    }
+    Ok(changes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_full_sorter_has_exactly_the_changes_up_to_its_ceiling() {
-        for seed in 0..200 {
-            let mut prng = base::Prng::new(seed);
-            let mut sorter = Sorter::new(prng.below(5000) as usize);
-            let draw =
-                |_| Change { commit_ts: prng.range(1, 20), key: vec![prng.below(5) as u8].into(), ..Change::default() };
-            let mut all: Vec<Change> = (0..60).map(draw).collect();
-            all.iter().for_each(|change| sorter.insert(change.clone()));
-            all.retain(|change| change.commit_ts <= sorter.ceiling);
-            all.sort_by_key(|change| (change.commit_ts, change.key.clone()));
-            all.dedup();
-            assert!(sorter.bytes <= sorter.bytes_max || all[0].commit_ts == all[all.len() - 1].commit_ts);
-            assert!(!all.is_empty());
-            assert_eq!((sorter.take_up_to(u64::MAX), sorter.bytes), (all, 0));
+    /// Equal positions have equal changes, as a store's repetitions do.
+    fn change(commit_ts: u64, key: u64) -> Change {
+        let range = DeletedRange {
+            end: "z".into(),
+            is_incomplete: true,
+            is_unknown: false,
+            is_import: true,
+            is_destruction: key == 0,
+        };
+        Change {
+            commit_ts,
+            start_ts: commit_ts - 1,
+            txn_source: key,
+            key: vec![key as u8].into(),
+            value: (key > 1).then(|| vec![7; key as usize - 2].into()),
+            old_value: vec![1; key as usize].into(),
+            expires: 2 * commit_ts,
+            range: (key < 2).then(|| Box::new(range)),
         }
+    }
+
+    #[test]
+    fn any_memory_gives_each_change_once_and_in_order() -> io::Result<()> {
+        executor::run_one(executor::IoChoice::Epoll, async || {
+            for bytes_max in [0, 1000, 20_000, usize::MAX] {
+                let (mut prng, mut sorter) = (base::Prng::new(1), Sorter::new(bytes_max));
+                let (mut expected, mut found, mut resolved) = (BTreeMap::new(), Vec::new(), 0);
+                for round in 0..2000 {
+                    for _ in 0..if round < 400 { 5 } else { 0 } {
+                        let (ts, key) = (resolved + prng.range(1, 60), prng.below(8));
+                        expected.insert((ts, key), change(ts, key));
+                        sorter.insert(change(ts, key));
+                    }
+                    resolved += if round < 150 { 0 } else { prng.below(3) };
+                    let (changes, complete) = sorter.take_up_to(resolved).await?;
+                    found.extend(changes);
+                    assert!(found.len() >= expected.range(..(complete + 1, 0)).count());
+                    assert!(!sorter.is_full() && sorter.files.runs() <= FILES_MAX);
+                }
+                assert!(found.into_iter().eq(expected.into_values()), "with {bytes_max} bytes");
+            }
+            Ok(())
+        })
     }
 }

@@ -11,6 +11,9 @@ use proto::cdcpb::event::{LogType, Row};
 use super::{Change, DeletedRange};
 use crate::KeyRange;
 
+/// A scan that has sent less is simply repeated.
+const CUT_BYTES_MIN: usize = 256 << 10;
+
 pub(super) struct Subscription {
     pub(super) store: u64,
     /// Encoded keys.
@@ -19,8 +22,12 @@ pub(super) struct Subscription {
     pub(super) advanced_at: Instant,
     checkpoint: u64,
     pub(super) is_initialized: bool,
-    /// Whether the store sends only commits. Those of imports may be late.
-    has_commits_only: bool,
+    /// Whether the reader can read a range again. A row that comes too late is an error for any other.
+    takes_late_rows: bool,
+    /// The size of the scan's rows so far, and a key before which about half of them lie.
+    scanned: (usize, Bytes),
+    /// The size at which `next_middle` becomes that key.
+    next_middle: (usize, Bytes),
     /// The memory of `prewrites`.
     pub(super) prewrite_bytes: usize,
     /// Whether a prewrite was discarded for lack of memory.
@@ -39,7 +46,7 @@ pub(super) struct Subscription {
 }
 
 impl Subscription {
-    pub(super) fn new(store: u64, range: KeyRange, checkpoint: u64, has_commits_only: bool) -> Subscription {
+    pub(super) fn new(store: u64, range: KeyRange, checkpoint: u64, takes_late_rows: bool) -> Subscription {
         let (advanced_at, prewrites) = (executor::now(), BTreeMap::new());
         Subscription {
             store,
@@ -48,7 +55,9 @@ impl Subscription {
             advanced_at,
             checkpoint,
             is_initialized: false,
-            has_commits_only,
+            takes_late_rows,
+            scanned: Default::default(),
+            next_middle: Default::default(),
             prewrite_bytes: 0,
             has_discarded: false,
             missed_commit: 0,
@@ -56,6 +65,21 @@ impl Subscription {
             prewrites,
             early_outcomes: BTreeMap::new(),
             early_generations: BTreeMap::new(),
+        }
+    }
+
+    /// Returns an encoded key that divides the rows of an unfinished scan.
+    pub(super) fn interrupted_at(&self) -> Option<Bytes> {
+        let (bytes, key) = (self.scanned.0, Bytes::from(base::codec::memcomparable(&self.scanned.1)));
+        let is_inside = self.range.start < key && base::keys::contains(&self.range.start, &self.range.end, &key);
+        (!self.is_initialized && bytes >= CUT_BYTES_MIN && is_inside).then_some(key)
+    }
+
+    fn count_scanned(&mut self, change: &Change) {
+        self.scanned.0 += change.bytes();
+        if self.scanned.0 >= self.next_middle.0 {
+            let next = (self.scanned.0 + self.scanned.0 / 2, change.key.clone());
+            self.scanned.1 = std::mem::replace(&mut self.next_middle, next).1;
         }
     }
 
@@ -127,16 +151,29 @@ impl Subscription {
                 self.is_initialized = true;
                 return Ok(None);
             }
+            // TiKV sends an empty row for the commit of a lock that wrote nothing.
+            LogType::Unknown if row.key.is_empty() => return Ok(None),
             LogType::Unknown => return Err(format!("a row has the unknown type {}", row.r#type)),
         };
         // A store widens a bound that is not an encoded key.
         let is_inside = base::keys::contains(&self.range.start, &self.range.end, &base::codec::memcomparable(&row.key));
-        match change.commit_ts {
-            ts if ts <= self.checkpoint || !is_inside => Ok(None),
-            ts if ts <= self.resolved && self.has_commits_only => Ok(None),
-            ts if ts <= self.resolved => Err(violation("follows its resolved timestamp")),
-            _ => Ok(Some(change)),
+        if !self.is_initialized {
+            self.count_scanned(&change);
         }
+        match change.commit_ts {
+            _ if !is_inside => Ok(None),
+            ts if ts > self.resolved => Ok(Some(change)),
+            _ if self.takes_late_rows => Ok(Some(self.stand_in(change.key))),
+            ts if ts <= self.checkpoint => Ok(None),
+            _ => Err(violation("follows its resolved timestamp")),
+        }
+    }
+
+    /// Returns the change that has the reader of a late row read its key again.
+    fn stand_in(&self, key: Bytes) -> Change {
+        let end = [&key[..], &[0]].concat().into();
+        let range = DeletedRange { end, is_unknown: true, ..DeletedRange::default() };
+        Change { commit_ts: self.resolved + 1, key, range: Some(Box::new(range)), ..Change::default() }
     }
 
     fn take_prewrite(&mut self, row: &Row) -> Option<Change> {
@@ -146,13 +183,23 @@ impl Subscription {
     fn on_range_delete(&self, delete: &RangeDelete) -> Result<Option<Change>, String> {
         let keys = KeyRange::new(&delete.start, &delete.end).intersect(&self.range).and_then(|part| part.user_keys());
         let (Some(keys), ts) = (keys.filter(|_| delete.ts > self.checkpoint), delete.ts) else { return Ok(None) };
-        if delete.is_unknown && !self.has_commits_only {
+        if delete.is_import {
+            // The record does not hold the resolved timestamp back.
+            let range = Some(Box::new(DeletedRange { end: keys.end, is_import: true, ..DeletedRange::default() }));
+            return Ok(Some(Change {
+                commit_ts: ts.max(self.resolved + 1),
+                key: keys.start,
+                range,
+                ..Change::default()
+            }));
+        } else if delete.is_unknown && !self.takes_late_rows {
             return Err(format!("the store no longer knows the range deletes in {keys} up to {ts}; start from there"));
         } else if ts <= self.resolved {
             return Err(format!("the delete of {keys} at {ts} follows its resolved timestamp"));
         }
-        let (is_incomplete, is_unknown) = (delete.intact_until.is_some(), delete.is_unknown);
-        let range = Some(Box::new(DeletedRange { end: keys.end, is_incomplete, is_unknown }));
+        let (is_incomplete, &RangeDelete { is_unknown, is_destruction, .. }) = (delete.intact_until.is_some(), delete);
+        let range =
+            Some(Box::new(DeletedRange { end: keys.end, is_incomplete, is_unknown, is_destruction, is_import: false }));
         Ok(Some(Change { commit_ts: ts, key: keys.start, range, ..Change::default() }))
     }
 }
@@ -186,6 +233,20 @@ mod tests {
             rows.iter().filter_map(|step| subscription.on_row(&row(step), true).expect("a valid row")).collect();
         assert!(subscription.prewrites.is_empty() && subscription.prewrite_bytes == 0);
         changes.iter().map(|change| change.value.as_ref().expect("a put")[0]).collect()
+    }
+
+    #[test]
+    fn a_late_row_is_an_error_or_has_its_key_read_again() {
+        let row = Row { r#type: LogType::Committed.into(), key: "k".into(), commit_ts: 20, ..Default::default() };
+        let late = |takes_late_rows| {
+            let mut subscription = Subscription::new(1, KeyRange::default(), 10, takes_late_rows);
+            subscription.is_initialized = true;
+            subscription.on_resolved(30);
+            subscription.on_row(&row, true)
+        };
+        assert!(late(false).is_err());
+        let change = late(true).expect("a valid row").expect("a change");
+        assert_eq!((change.commit_ts, change.range.map(|range| range.is_unknown)), (31, Some(true)));
     }
 
     #[test]

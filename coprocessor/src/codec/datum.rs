@@ -8,7 +8,7 @@ use crate::{Error, Result};
 
 pub(crate) const NULL: u8 = 0;
 const COMPARABLE_BYTES: u8 = 1;
-const BYTES: u8 = 2;
+pub(super) const BYTES: u8 = 2;
 const INT: u8 = 3;
 const UINT: u8 = 4;
 const FLOAT: u8 = 5;
@@ -60,7 +60,7 @@ fn encode_zigzag(value: i64, out: &mut Vec<u8>) {
     encode_varint((value << 1 ^ value >> 63) as u64, out);
 }
 
-fn decode_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8]> {
+pub(super) fn decode_bytes<'a>(bytes: &mut &'a [u8]) -> Result<&'a [u8]> {
     let len = decode_zigzag(bytes)?;
     take(bytes, len as usize)
 }

@@ -40,6 +40,19 @@ pub(crate) fn find<'a>(row: &'a [u8], id: i64, hint: &mut usize) -> Result<Cell<
     search(row, id, hint)
 }
 
+/// Returns the value of a string or blob column, unless it is NULL or absent.
+///
+/// # Errors
+/// The row is malformed, or has another type in that column.
+pub fn string_column(row: &[u8], id: i64) -> Result<Option<&[u8]>> {
+    match find(row, id, &mut 0)? {
+        Cell::Compact(value) => Ok(Some(value)),
+        Cell::Datum([datum::BYTES, payload @ ..]) => datum::decode_bytes(&mut &payload[..]).map(Some),
+        Cell::Datum([datum::NULL]) | Cell::Null | Cell::Absent => Ok(None),
+        Cell::Datum(_) => Err(Error::corrupt("a column has no string")),
+    }
+}
+
 fn search<'a>(row: &'a [u8], id: i64, hint: &mut usize) -> Result<Cell<'a>> {
     match row {
         [VERSION_2, flags, rest @ ..] if flags & LARGE == 0 => search_v2::<1, 2>(rest, id, hint),

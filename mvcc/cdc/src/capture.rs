@@ -53,9 +53,9 @@ impl Capture {
 
     /// Queues range deletes, whose rows follow those of all changes that are pushed before the next step.
     pub fn push_range_deletes(&mut self, deletes: impl Iterator<Item = RangeDelete>) {
-        let Selection { start, end, extras, .. } = &self.selection;
-        self.range_deletes
-            .extend(deletes.filter_map(|delete| delete.within(start, end)).filter(|_| extras.range_deletes));
+        let selection = &self.selection;
+        let parts = deletes.filter_map(|delete| delete.within(&selection.start, &selection.end));
+        self.range_deletes.extend(parts.filter(|part| selection.takes(part)));
     }
 
     /// Returns whether all queued changes have their rows.

@@ -26,12 +26,19 @@ pub struct RangeDelete {
     /// It stands for any number of deletes within the range and up to the timestamp, whose records are gone.
     #[prost(bool, tag = "5")]
     pub is_unknown: bool,
+    /// It is an `UnsafeDestroyRange`, which each store runs at its own time and in no order with the writes. Such a
+    /// record is stored as unknown too, so that a reader without this field does not take it for an ordered delete.
+    #[prost(bool, tag = "6")]
+    pub is_destruction: bool,
+    /// It removes nothing. An import is about to add versions of any timestamp. Such a record is unknown too.
+    #[prost(bool, tag = "7")]
+    pub is_import: bool,
 }
 
 impl RangeDelete {
     /// Returns the record that replaces those of `[start, end)` up to `ts`.
     pub fn unknown(start: Bytes, end: Bytes, ts: u64) -> RangeDelete {
-        RangeDelete { start, end, ts, intact_until: None, is_unknown: true }
+        RangeDelete { start, end, ts, is_unknown: true, ..RangeDelete::default() }
     }
 
     /// Returns the part in `[start, end)`, if any.

@@ -34,10 +34,9 @@ pub struct Selection {
 /// The changes that only Basalt's own subscribers get. A stream asks for them in headers, which TiKV ignores.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Extras {
-    /// Each [`RangeDelete`](crate::RangeDelete).
+    /// Each [`RangeDelete`](crate::RangeDelete) that [`Selection::takes`].
     pub range_deletes: bool,
-    /// The commits that are marked as imported. A stream that asks only whether anything has changed sets it, and also gets
-    /// a delete of its whole range if `UnsafeDestroyRange` has removed a part since the checkpoint.
+    /// The commits that are marked as imported. A stream that asks only whether anything has changed sets it.
     pub imports: bool,
     /// For a mirror: only commits, as [`Selection::is_log`] has them. Implies `imports`.
     pub commits_only: bool,
@@ -53,6 +52,14 @@ impl Extras {
 }
 
 impl Selection {
+    /// Returns whether the subscriber gets a record. A log and a mirror have imports and destructions as gaps instead,
+    /// which PD records before any store begins.
+    pub fn takes(&self, record: &crate::RangeDelete) -> bool {
+        let is_known =
+            (record.is_import && self.extras.imports) || ((record.is_import || record.is_destruction) && self.is_log);
+        self.extras.range_deletes && !is_known
+    }
+
     pub(crate) fn has_key(&self, stored_key: &[u8]) -> bool {
         base::keys::contains(&self.start, &self.end, stored_key) && (!self.is_raw || stored_key.starts_with(b"r"))
     }

@@ -11,7 +11,7 @@ mod txn;
 
 pub use bounds::first_key_from;
 pub use locks::LockCheck;
-pub use raw::{RawSelection, v2_range};
+pub use raw::{RAW_ONLY_KEY, RawSelection, v2_range};
 pub use scan::{BackupScan, Selection};
 pub use txn::TxnSelection;
 

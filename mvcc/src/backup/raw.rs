@@ -6,6 +6,9 @@ use super::{Entry, Sink};
 use crate::ReadError;
 use crate::raw::{RawMode, RawReader};
 
+/// The gRPC metadata key with which a raw `Backup` call asks the store to leave out the entries of transactions.
+pub const RAW_ONLY_KEY: &str = "basalt-raw-only";
+
 /// The prefix of raw keys in the default keyspace of API V2, and the end of their range.
 const DEFAULT_KEYSPACE: (&[u8], &[u8]) = (b"r\0\0\0", b"r\0\0\x01");
 

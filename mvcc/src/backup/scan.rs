@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::{Entry, RawSelection, Sink, TxnSelection};
+use crate::kinds::is_transactional;
 use crate::raw::{RawMode, Step};
 use crate::step::step_bytes;
 use crate::txn::{LongValues, Reader, STEPS_BEFORE_SEEK, TimeStamp, key};
@@ -43,6 +44,7 @@ pub(super) enum Progress {
 pub struct BackupScan<V: ReadView> {
     view: V,
     selection: Selection,
+    skips_transactions: bool,
     upper: Vec<u8>,
     entries: V::Cursor,
     /// The cursor over the long values of a transactional backup.
@@ -65,7 +67,14 @@ impl<V: ReadView> BackupScan<V> {
             Selection::Raw(raw) => (view.cursor(raw.reader.cf, lower, upper)?, None),
         };
         let (upper, current) = (upper.to_vec(), lower.to_vec());
-        Ok(BackupScan { view, selection, upper, entries, values, current, versions: 0, progress: Progress::Pending })
+        let (skips_transactions, progress) = (false, Progress::Pending);
+        Ok(BackupScan { view, selection, skips_transactions, upper, entries, values, current, versions: 0, progress })
+    }
+
+    /// Makes a raw scan leave out the records and values of transactions, which only API V1 stores among raw keys.
+    #[must_use]
+    pub fn without_transactions(self) -> BackupScan<V> {
+        BackupScan { skips_transactions: self.selection.key_format() == RawMode::V1, ..self }
     }
 
     /// Reads at most `entries` entries, and passes the selected ones to `sink`. Stops early if they are large.
@@ -77,7 +86,7 @@ impl<V: ReadView> BackupScan<V> {
         let mut values = LongValues::new(&mut self.values, false, &self.upper);
         let mut sink = Metered { sink, bytes: 0 };
         for _ in 0..entries {
-            let visit = |stored_key: &[u8], stored: &[u8]| {
+            let visit = |stored_key: &[u8], stored: &[u8]| -> Result<Progress, S::Error> {
                 let key = format.version_prefix(stored_key);
                 if *key != *self.current {
                     key.clone_into(&mut self.current);
@@ -88,6 +97,11 @@ impl<V: ReadView> BackupScan<V> {
                 match self.selection {
                     _ if self.progress == Progress::Finished => Ok(Progress::Finished),
                     Selection::Txn(txn) => txn.visit((&reader, &mut values), (stored_key, stored), &mut sink),
+                    Selection::Raw(raw)
+                        if self.skips_transactions && is_transactional(&self.view, raw.reader.cf, stored_key)? =>
+                    {
+                        Ok(Progress::Finished)
+                    }
                     Selection::Raw(raw) => raw.visit((stored_key, stored), &mut sink).map(|()| Progress::Finished),
                 }
             };

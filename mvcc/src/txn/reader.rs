@@ -214,7 +214,7 @@ impl<'v, V: ReadView> Reader<'v, V> {
     }
 
     /// Returns the key's exclusive lock, regardless of its holder, or the shared lock of transaction `start_ts`.
-    pub(super) fn lock_for(&self, encoded: &[u8], start_ts: TimeStamp) -> Result<Option<Lock>, ReadError> {
+    pub fn lock_for(&self, encoded: &[u8], start_ts: TimeStamp) -> Result<Option<Lock>, ReadError> {
         Ok(match self.locks(encoded)? {
             Some(KeyLocks::Shared(shared)) => shared.get(start_ts).cloned(),
             other => other.and_then(KeyLocks::exclusive),

@@ -62,9 +62,11 @@ pub fn method(service: &str, method: &str) -> Option<Rule> {
             | "SuspendImportRPC",
         ) => TIDB,
         ("basalt.Restore", "CheckRaw" | "WriteRows") => ADMIN,
-        ("basalt.Mirror", "Reload" | "Read" | "Write" | "Replace" | "Stage" | "Ingest" | "Rewind" | "EndFlashback") => {
-            ADMIN
-        }
+        (
+            "basalt.Mirror",
+            "Reload" | "Read" | "Write" | "Replace" | "Remove" | "Probe" | "Stage" | "Ingest" | "Rewind"
+            | "EndFlashback",
+        ) => ADMIN,
         ("basalt.Replica", "Open" | "Barrier" | "Hash" | "Close" | "Reload") => ADMIN,
         ("basalt.Replica", "Rebuild") => ADMIN_CHANGE,
         ("basalt.ImportPeer", "Confirm" | "Discard" | "GiveUp") => NODE,

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use pd_client::{MirrorRecord, MirrorRole, PdClient, PdClientError, StoredRange};
+use pd_client::{MirrorGap, MirrorRecord, MirrorRole, PdClient, PdClientError, StoredRange};
 
 use crate::coordinator::Coordinator;
 use crate::{Node, state_file};
@@ -17,7 +17,9 @@ pub(super) async fn load(node: &Node) -> Option<MirrorRecord> {
 /// Saves the known record, without the user keys in it.
 pub(super) async fn save(node: Arc<Node>, coordinator: Rc<Coordinator>) {
     if let Some(record) = coordinator.mirror.record() {
-        let record = MirrorRecord { pending: Vec::new(), obstacle: String::new(), ..(*record).clone() };
+        // A skipped interval without holes lacks all keys, and a restored standby is compared anyway.
+        let (pending, obstacle, holes, removals, doubts) = Default::default();
+        let record = MirrorRecord { pending, obstacle, holes, removals, doubts, ..(*record).clone() };
         state_file::save(&node.config.data_dir.join(FILE), &record).await;
     }
     coordinator.mirror.is_saving.set(false);
@@ -35,7 +37,7 @@ pub(super) async fn restore(
     if record.role == MirrorRole::Standby {
         (record.frontier, record.checkpoint, record.is_first_copy) = (0, 0, false);
     } else if record.role != MirrorRole::Independent {
-        pd.put_mirror_gap("lost-record", StoredRange::default(), true).await?;
+        pd.put_mirror_gap(MirrorGap::LOST_RECORD, StoredRange::default(), true).await?;
     }
     if pd.swap_mirror_record(&record).await?.is_some() {
         tracing::warn!(role = %record.role, "PD had lost the cluster's role in its mirror; this node has restored it");

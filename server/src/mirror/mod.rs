@@ -5,13 +5,16 @@
 pub(crate) mod gaps;
 mod lost_record;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::{CoreId, Instant, TimeStamp};
-use pd_client::{MirrorRecord, MirrorRole};
-use shard::{Access, CoreHost, InjectedBug, MirrorView};
+use bytes::Bytes;
+use client::KeyRange;
+use pd_client::{MirrorHole, MirrorRecord, MirrorRole, StoredRange};
+use shard::{Access, CoreHost, Hole, InjectedBug, MirrorView};
 
 use crate::Node;
 use crate::coordinator::Coordinator;
@@ -75,11 +78,41 @@ fn view_of(record: &MirrorRecord, read_at: Instant) -> MirrorView {
         frontier: record.frontier,
         readable_from: record.readable_from,
         skipped: record.skipped.clone(),
+        holes: holes_of(record),
+        removals: record.removals.iter().map(encoded).collect(),
+        removals_ts: record.removals_ts,
+        closed_at: record.closed_at,
         opened_at: record.opened_at,
         is_mirrored: record.role != MirrorRole::Independent,
         peer: record.peer.endpoints.clone(),
         read_at,
     }
+}
+
+fn encoded(StoredRange { start, end }: &StoredRange) -> (Bytes, Bytes) {
+    let KeyRange { start, end } = KeyRange::new(start, end).encode();
+    (start, end)
+}
+
+fn holes_of(record: &MirrorRecord) -> Vec<Hole> {
+    let listed = record.holes.iter().filter(|hole| record.is_standby() || !hole.is_removal);
+    let hole = |MirrorHole { range, after, before, .. }: &MirrorHole| Hole {
+        start: range.start.clone(),
+        end: range.end.clone(),
+        after: *after,
+        before: *before,
+    };
+    let explained: BTreeSet<(u64, u64)> = record.holes.iter().map(|hole| (hole.after, hole.before)).collect();
+    let others = record.skipped.iter().filter(|interval| !explained.contains(interval));
+    listed.map(hole).chain(others.map(|&(after, before)| Hole { after, before, ..Hole::default() })).collect()
+}
+
+/// Records that an unsafe recovery may lose data, if the cluster is in a mirror.
+pub(crate) async fn record_loss(coordinator: &Coordinator) -> Result<(), NodeError> {
+    if coordinator.mirror.record().is_none_or(|record| record.role == MirrorRole::Independent) {
+        return Ok(());
+    }
+    coordinator.pd()?.put_mirror_loss().await.map_err(pd_error)
 }
 
 /// Loads the record for the first time. The store must be registered, so that a later change of the role asks it.

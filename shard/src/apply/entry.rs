@@ -190,7 +190,11 @@ pub(super) fn encode_ops(
                 written.delete(to_cf(*cf));
                 applied.keys += 1;
             }
-            WriteOp::DeleteRange { notify_only: true, .. } => {}
+            WriteOp::DeleteRange { notify_only: true, ts: 0, .. } => {}
+            WriteOp::DeleteRange { notify_only: true, start, end, ts, .. } => {
+                let [start, end] = [start, end].map(|bound| Bytes::copy_from_slice(bound));
+                applied.range_deletes.push(RangeDelete { is_import: true, ..RangeDelete::unknown(start, end, *ts) });
+            }
             WriteOp::DeleteRange { cf, start, end, ts, .. } => {
                 let end = if end.is_empty() { &region.end_key[..] } else { end };
                 if *ts != 0 {

@@ -5,6 +5,7 @@
 //!
 //! The public functions may be called on any core.
 
+mod announce;
 mod collect;
 mod confirm;
 pub(crate) mod ingest;
@@ -27,6 +28,7 @@ use mvcc::Cf;
 use mvcc::txn::TimeStamp;
 use proto::{kvrpcpb, metapb};
 
+pub use announce::{Announced, announce};
 pub use collect::collect_if_due;
 pub use confirm::confirm;
 pub use lost::give_up;

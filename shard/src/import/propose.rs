@@ -16,6 +16,7 @@ use raftstore::epoch::epoch_of;
 
 use crate::apply::check_import;
 use crate::context::ShardEvent;
+use crate::import::announce::{announce, has_versions};
 use crate::import::confirm::discard_at;
 use crate::import::quorum::confirm_at_quorum;
 use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard, unlogged};
@@ -43,11 +44,16 @@ pub enum ImportError {
 }
 
 /// Ingests the staged files `ssts` into the region of `context`, and returns once the leader has applied them. Later
-/// files overwrite equal keys of earlier ones.
+/// files overwrite equal keys of earlier ones. `now` allocates the timestamp of the import's record, if it needs one.
 ///
 /// # Errors
 /// See [`ImportError`]. Only after [`RegionError::Undetermined`] may the files have been ingested.
-pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Result<(), ImportError> {
+pub async fn ingest(
+    host: &CoreHost,
+    context: Context,
+    ssts: &[SstMeta],
+    now: Option<impl Future<Output = u64>>,
+) -> Result<(), ImportError> {
     let region = RegionId(context.region_id);
     let mut ids = ssts.iter().map(FileId::of).collect::<Result<Vec<_>, _>>()?;
     if ids.is_empty() || ids.iter().any(|id| id.region != region) {
@@ -61,6 +67,10 @@ pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Resu
     };
     let range = hull(files.iter().flat_map(|file| &file.meta.range).flat_map(|range| [&range.start, &range.end]));
     drop(files);
+    let _announced = match now.filter(|_| has_versions(host, ids.iter().map(|id| id.cf))) {
+        Some(now) => Some(Box::pin(announce(host, &context, range.clone(), now)).await?),
+        None => None,
+    };
     let work = async move |shard: Rc<Shard>| match ingest_on(&shard, &context, &ids).await {
         Err(ImportError::Region(error)) => Err(error),
         result => Ok(result),
@@ -73,16 +83,25 @@ pub async fn ingest(host: &CoreHost, context: Context, ssts: &[SstMeta]) -> Resu
     ingested
 }
 
-/// Writes versions with timestamps of the past, without latches or conflict checks.
+/// Writes versions with timestamps of the past, without latches or conflict checks. `now` is as for [`ingest`].
 ///
 /// # Errors
 /// Those of a write. After [`RegionError::Undetermined`], some may have been written.
-pub async fn write_versions(host: &CoreHost, context: Context, changes: Vec<Modify>) -> Result<(), RegionError> {
+pub async fn write_versions(
+    host: &CoreHost,
+    context: Context,
+    changes: Vec<Modify>,
+    now: impl Future<Output = u64>,
+) -> Result<(), RegionError> {
     let region = RegionId(context.region_id);
     let range = hull(changes.iter().flat_map(|change| match change {
         Modify::Put { key, .. } | Modify::Delete { key, .. } => [key, key],
         Modify::DeleteRange { start, end, .. } => [start, end],
     }));
+    let _announced = match has_versions(host, changes.iter().map(Modify::cf)) {
+        true => Some(Box::pin(announce(host, &context, range.clone(), now)).await?),
+        false => None,
+    };
     let has_raw_keys = host.node.api == ApiMode::V2 && base::keys::overlaps(&range.0, &range.1, b"r", b"s");
     let work = async move |shard: Rc<Shard>| {
         shard.check_accepts_write(&context)?;

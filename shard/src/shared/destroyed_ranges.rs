@@ -59,12 +59,6 @@ impl DestroyedRanges {
         self.0.load().iter().any(|range| range.start_key <= key && key < range.end_key)
     }
 
-    /// Returns whether a part of the encoded range `[start, end)` is known to have been destroyed after `ts`.
-    pub fn has_any_after(&self, start: &[u8], end: &[u8], ts: u64) -> bool {
-        let (all, [start, end]) = (self.0.load(), [start, end].map(hex::encode_upper));
-        all.iter().any(|range| range.ts() > ts && range.overlaps(&start, &end))
-    }
-
     /// Returns the ranges whose data a snapshot of `region` may lack.
     pub(crate) fn for_snapshot(&self, region: &metapb::Region) -> Vec<DestroyedRange> {
         let all = self.0.load();

@@ -7,7 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
-use base::{Instant, TimeStamp};
+use base::{Instant, TimeStamp, keys};
+use bytes::Bytes;
+
+/// How far a standby's timestamps can trail its frontier. They therefore pass through the end of a skipped interval.
+const TAIL_MS: u64 = 200;
 
 /// What a role allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -47,6 +51,16 @@ pub enum ReadRefusal {
     Never(String),
 }
 
+/// Encoded keys whose data is missing at the timestamps between `after` and `before`.
+#[derive(Clone, Debug, Default)]
+#[allow(missing_docs, reason = "the field names say it all")]
+pub struct Hole {
+    pub start: Bytes,
+    pub end: Bytes,
+    pub after: u64,
+    pub before: u64,
+}
+
 /// A node's copy of the mirror record.
 #[derive(Clone, Debug, Default)]
 pub struct MirrorView {
@@ -58,8 +72,16 @@ pub struct MirrorView {
     pub frontier: u64,
     /// The data is incomplete below this timestamp.
     pub readable_from: u64,
-    /// The open intervals of timestamps at which it is incomplete too, in order. Reads there move to the interval's start.
+    /// The open intervals of timestamps at which some keys are incomplete too, in order.
     pub skipped: Vec<(u64, u64)>,
+    /// The incomplete keys of those intervals, and of other periods.
+    pub holes: Vec<Hole>,
+    /// The encoded ranges whose versions below `removals_ts` have yet to be removed.
+    pub removals: Vec<(Bytes, Bytes)>,
+    /// The checkpoint of those removals.
+    pub removals_ts: u64,
+    /// For a former primary: it has kept its own clients' commits up to this timestamp.
+    pub closed_at: u64,
     /// The cluster has accepted its clients' writes since this timestamp.
     pub opened_at: u64,
     /// Whether the cluster is a part of a mirror now.
@@ -116,14 +138,16 @@ impl MirrorView {
         } else if self.access == Access::Fenced && !self.is_current() {
             return Err(ReadRefusal::NotYet("the node has lost PD during a switch of its mirror".into()));
         }
-        let lacks = |from| format!("the mirror has not copied the data as of timestamp {ts}; read at {from} or later");
-        match self.skipped_around(ts) {
+        let lacks = |from| lacks(ts, from);
+        match self.tail_around(ts) {
             // No timestamp would help yet, and raw reads name none.
             _ if self.is_standby() && frontier < self.readable_from => Err(ReadRefusal::Never(
                 "this cluster is a standby that has not caught up since its rewind; see `basalt mirror status`".into(),
             )),
             _ if ts < self.readable_from => Err(ReadRefusal::Never(lacks(self.readable_from))),
-            Some((_, end)) => Err(ReadRefusal::Skipped(lacks(end))),
+            Some((_, end)) if self.is_standby() => Err(ReadRefusal::Skipped(lacks(end))),
+            // A transaction that has begun on the standby has read older data at this timestamp.
+            Some((_, end)) => Err(ReadRefusal::Never(lacks(end))),
             None => Ok(()),
         }
     }
@@ -131,6 +155,15 @@ impl MirrorView {
     fn skipped_around(&self, ts: u64) -> Option<(u64, u64)> {
         self.skipped.get(self.skipped.partition_point(|(_, end)| *end <= ts)).copied().filter(|(start, _)| *start < ts)
     }
+
+    /// Returns the skipped interval near whose end `ts` lies.
+    fn tail_around(&self, ts: u64) -> Option<(u64, u64)> {
+        self.skipped_around(ts).filter(|(_, end)| TimeStamp(*end).millis() - TimeStamp(ts).millis() <= TAIL_MS)
+    }
+}
+
+fn lacks(ts: u64, from: u64) -> String {
+    format!("the mirror has not copied the data as of timestamp {ts}; read at {from} or later")
 }
 
 /// The view that all cores share.
@@ -176,13 +209,14 @@ impl MirrorGate {
     }
 
     /// Returns the timestamp of the data that a read at `ts` gets. On a standby, the latest data is that of the frontier.
+    /// A timestamp of its PD in a skipped interval gets the interval's start, so that ordinary reads do not fail.
     /// After its lease, the node cannot tell whether the cluster has opened and has later data, so such a read is refused.
     #[inline]
     pub fn read_ts(&self, ts: TimeStamp) -> TimeStamp {
         match self.view() {
             Some(view) if ts.is_max() && view.is_standby() && view.is_current() => TimeStamp(view.frontier),
-            Some(view) => view.skipped_around(ts.0).map_or(ts, |(start, _)| TimeStamp(start)),
-            None => ts,
+            Some(view) if view.is_standby() => view.tail_around(ts.0).map_or(ts, |(start, _)| TimeStamp(start)),
+            _ => ts,
         }
     }
 
@@ -206,6 +240,48 @@ impl MirrorGate {
     #[inline]
     pub fn check_read(&self, ts: TimeStamp) -> Result<(), ReadRefusal> {
         self.view().map_or(Ok(()), |view| view.check_read(ts.0))
+    }
+
+    /// Checks that the data of the encoded `ranges` as of `ts` is here.
+    #[inline]
+    pub fn check_history<K: AsRef<[u8]>>(
+        &self,
+        ts: TimeStamp,
+        ranges: impl IntoIterator<Item = (K, K)>,
+    ) -> Result<(), String> {
+        let is_due = |hole: &&Hole| hole.after < ts.0 && ts.0 < hole.before;
+        let Some(view) = self.view().filter(|view| view.holes.iter().any(|hole| is_due(&hole))) else { return Ok(()) };
+        for (start, end) in ranges {
+            let overlaps = |hole: &&Hole| keys::overlaps(&hole.start, &hole.end, start.as_ref(), end.as_ref());
+            if let Some(from) = view.holes.iter().filter(is_due).filter(overlaps).map(|hole| hole.before).max() {
+                return Err(lacks(ts.0, from));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a read at `ts` would find no versions that have yet to be removed. `bounds` returns those of its region.
+    #[inline]
+    pub fn check_removals(
+        &self,
+        ts: TimeStamp,
+        bounds: impl FnOnce() -> Option<(Bytes, Bytes)>,
+    ) -> Result<(), ReadRefusal> {
+        let Some(view) = self.view().filter(|view| !view.removals.is_empty() && ts.0 >= view.removals_ts) else {
+            return Ok(());
+        };
+        let (start, end) = bounds().unwrap_or_default();
+        match view.removals.iter().any(|(lower, upper)| keys::overlaps(lower, upper, &start, &end)) {
+            true => Err(ReadRefusal::NotYet("this standby is removing a range of the region".into())),
+            false => Ok(()),
+        }
+    }
+
+    /// Returns whether `ts` is of a transaction from the time in which this closed cluster was the primary. A standby's
+    /// other timestamps can equal those of transactions that it has copied.
+    pub fn has_served(&self, ts: TimeStamp) -> bool {
+        self.view()
+            .is_some_and(|view| view.opened_at < ts.0 && (view.access == Access::Fenced || ts.0 <= view.closed_at))
     }
 
     #[inline]

@@ -21,6 +21,8 @@ pub(crate) enum Purpose {
     SizeScan,
     Migration,
     Backup,
+    /// The incremental scan of a subscription.
+    Feed,
     SnapshotSend,
     /// A run of the range cache, or a floor of the write times.
     Cache,
@@ -38,6 +40,9 @@ pub enum RangeChange {
     /// SSTs are ingested.
     #[error("the region is ingesting an import")]
     Import,
+    /// An import has its record, and may not have been applied.
+    #[error("the region is about to apply an import")]
+    AnnouncedImport,
     /// `UnsafeDestroyRange` runs on this shard.
     #[error("a part of the region is being destroyed")]
     Destruction,
@@ -55,7 +60,8 @@ impl RangeChange {
             (RangeChange::Versions(ts), Purpose::Gc { safe_point, .. }) => ts <= safe_point,
             // The other tasks read one engine snapshot, and account for the entries that follow it.
             (RangeChange::Versions(_), _) => false,
-            (RangeChange::NodeDestruction, _) => purpose == Purpose::Migration,
+            (RangeChange::AnnouncedImport, _) => purpose == Purpose::Backup,
+            (RangeChange::NodeDestruction, _) => matches!(purpose, Purpose::Migration | Purpose::Feed),
             // The receiver replays the later entries, and only a destruction takes data out of an engine snapshot.
             (_, Purpose::SnapshotSend) => self == RangeChange::Destruction,
             (RangeChange::Peer, Purpose::Gc { outlives_peer, .. }) => !outlives_peer,
@@ -69,7 +75,7 @@ impl RangeChange {
             (RangeChange::Import, Purpose::Gc { .. }) => base::rare::reached("import during a GC sweep"),
             (RangeChange::Versions(_), Purpose::Gc { .. }) => base::rare::reached("old write during a GC sweep"),
             (RangeChange::Destruction, Purpose::SizeScan) => base::rare::reached("destruction during a size scan"),
-            (RangeChange::NodeDestruction, _) => base::rare::reached("destruction during a migration"),
+            (RangeChange::NodeDestruction, Purpose::Migration) => base::rare::reached("destruction during a migration"),
             _ => {}
         }
     }
@@ -90,8 +96,17 @@ impl From<RangeChange> for MigrationError {
 /// The state that a plan shares with the registry.
 pub(super) struct PlanState {
     pub(super) region: Arc<metapb::Region>,
+    /// The keys that the task reads, if they are fewer than the region's.
+    keys: Option<(Bytes, Bytes)>,
     purpose: Purpose,
     pub(super) voided_by: OnceLock<RangeChange>,
+}
+
+impl PlanState {
+    fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
+        let (lower, upper) = self.keys.as_ref().map_or((&self.region.start_key, &self.region.end_key), |(a, b)| (a, b));
+        keys::overlaps(lower, upper, start, end)
+    }
 }
 
 /// A change that takes time. Until it is dropped, no plan that it would void can begin.
@@ -114,16 +129,17 @@ impl PlanRegistry {
     /// Registers a plan, unless `pending` or a running change would void it.
     pub(super) fn register(
         &self,
-        region: &Arc<metapb::Region>,
+        (region, keys): (&Arc<metapb::Region>, Option<(Bytes, Bytes)>),
         purpose: Purpose,
         pending: Option<RangeChange>,
     ) -> Result<Arc<PlanState>, RangeChange> {
+        let plan = PlanState { region: region.clone(), keys, purpose, voided_by: OnceLock::new() };
         let changes = self.changes.borrow();
-        let running = changes.iter().filter_map(Weak::upgrade).filter(|run| overlaps(region, &run.start, &run.end));
+        let running = changes.iter().filter_map(Weak::upgrade).filter(|run| plan.overlaps(&run.start, &run.end));
         if let Some(change) = running.map(|run| run.change).chain(pending).find(|change| change.voids(purpose)) {
             return Err(change);
         }
-        Ok(track(&self.plans, PlanState { region: region.clone(), purpose, voided_by: OnceLock::new() }))
+        Ok(track(&self.plans, plan))
     }
 
     /// Voids the plans that depend on a change of `region`.
@@ -164,16 +180,12 @@ impl PlanRegistry {
         }
         self.plans.borrow_mut().retain(|plan| {
             let Some(plan) = plan.upgrade() else { return false };
-            if change.voids(plan.purpose) && overlaps(&plan.region, start, end) && plan.voided_by.set(change).is_ok() {
+            if change.voids(plan.purpose) && plan.overlaps(start, end) && plan.voided_by.set(change).is_ok() {
                 change.mark_rare_state(plan.purpose);
             }
             true
         });
     }
-}
-
-fn overlaps(region: &metapb::Region, start: &[u8], end: &[u8]) -> bool {
-    keys::overlaps(&region.start_key, &region.end_key, start, end)
 }
 
 /// Adds `value` to `list` for as long as the result exists.

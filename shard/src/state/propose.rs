@@ -31,6 +31,8 @@ pub struct WriteOptions {
     pub retry: Retry,
     /// The timestamp of a range delete, or 0. The caller orders the range's other writes by it.
     pub range_delete_ts: u64,
+    /// Whether that deletes nothing, and only leaves the record of an import.
+    pub announces_import: bool,
     /// The further client requests that share this write.
     pub grouped: u32,
 }
@@ -45,6 +47,7 @@ impl Default for WriteOptions {
             deadline: None,
             retry: Retry::Safe,
             range_delete_ts: 0,
+            announces_import: false,
             grouped: 0,
         }
     }
@@ -79,13 +82,25 @@ pub async fn start_write(
         return Box::pin(start_large_write(shard, context, changes, options)).await;
     }
     let mut entries = split_into_entries(&shard.ctx.config, RegionId(context.region_id), changes, atomic)?;
-    if let Some(command::WriteOp::DeleteRange { ts, .. }) = entries.last_mut().and_then(|ops| ops.last_mut()) {
-        *ts = options.range_delete_ts;
+    if let Some(ops) = entries.last_mut().filter(|_| options.range_delete_ts != 0) {
+        set_range_delete_ts(ops, options);
     }
     shard.wait_for_capacity(deadline).await?;
     PendingWrite::of(entries.iter().map(|ops| {
         propose_write(shard, context, ops, options, |peer| Ok(EncodedEntry::new(&peer.meta, &header(peer), ops)))
     }))
+}
+
+/// Gives each deleted range one record, by the operations of the last CF.
+fn set_range_delete_ts(ops: &mut [command::WriteOp], options: WriteOptions) {
+    let Some(&command::WriteOp::DeleteRange { cf: last, .. }) = ops.last() else { return };
+    for op in ops {
+        if let command::WriteOp::DeleteRange { cf, ts, notify_only, .. } = op
+            && *cf == last
+        {
+            (*ts, *notify_only) = (options.range_delete_ts, options.announces_import);
+        }
+    }
 }
 
 /// Encodes a write in the blocking pool, and proposes it unless the peer's term or epoch has changed meanwhile.

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use base::RegionId;
+use bytes::Bytes;
 use engine::{EncodedBatch, EngineSnapshot, WriteError};
 use executor::Class;
 use proto::metapb;
@@ -30,10 +31,18 @@ pub(crate) struct PlanSnapshot {
 impl RangePlan {
     /// Begins a plan for the range of `peer`. Fails while a change that would void it is under way.
     pub(crate) fn begin(shard: &Shard, peer: &PeerState, purpose: Purpose) -> Result<RangePlan, RangeChange> {
+        RangePlan::begin_for(shard, (peer, None), purpose)
+    }
+
+    fn begin_for(
+        shard: &Shard,
+        (peer, keys): (&PeerState, Option<(Bytes, Bytes)>),
+        purpose: Purpose,
+    ) -> Result<RangePlan, RangeChange> {
         let import = peer.imports.paused.is_some().then_some(RangeChange::Import);
         // An entry voids plans when it is applied, but its batch may still wait for the engine.
         let unwritten = (peer.meta.applied_index > peer.raft.applied()).then_some(RangeChange::Versions(0));
-        shard.peers.plans.register(&peer.meta.region, purpose, import.or(unwritten)).map(RangePlan)
+        shard.peers.plans.register((&peer.meta.region, keys), purpose, import.or(unwritten)).map(RangePlan)
     }
 
     /// Like [`begin`](Self::begin), for the local peer of `region`.
@@ -41,9 +50,15 @@ impl RangePlan {
         RangePlan::begin(shard, shard.peers.borrow().get(&region).ok_or(RangeChange::Peer)?, purpose)
     }
 
-    /// Begins the plan for a backup or an incremental scan of `region`. Call it before taking the engine snapshot.
+    /// Begins the plan for a backup of `region`. Call it before taking the engine snapshot.
     pub fn for_backup(shard: &Shard, region: RegionId) -> Result<RangePlan, RangeChange> {
         RangePlan::begin_at(shard, region, Purpose::Backup)
+    }
+
+    /// Begins the plan for an incremental scan of some encoded keys of `region`. Changes of other keys leave it valid.
+    pub fn for_feed(shard: &Shard, region: RegionId, keys: (Bytes, Bytes)) -> Result<RangePlan, RangeChange> {
+        let peers = shard.peers.borrow();
+        RangePlan::begin_for(shard, (peers.get(&region).ok_or(RangeChange::Peer)?, Some(keys)), Purpose::Feed)
     }
 
     /// Returns the region as it was when the plan began.

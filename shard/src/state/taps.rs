@@ -132,7 +132,8 @@ impl Taps {
         effect: &Applied,
     ) -> Option<TappedEntry> {
         for tap in self.0.borrow().get(&region)? {
-            if effect.range_deletes.iter().any(|delete| delete.within(&tap.start, &tap.end).is_some()) {
+            let mut deletes = effect.range_deletes.iter().filter(|delete| !delete.is_import);
+            if deletes.any(|delete| delete.within(&tap.start, &tap.end).is_some()) {
                 // It lacks the batch's earlier entries, but has all that their commands have read under their latches.
                 tap.before_deletes.borrow_mut().insert(entry.index, engine.snapshot());
             }

@@ -271,6 +271,10 @@ pub enum InjectedBug {
     MirrorFenceAdmitsWrites,
     /// A mirror's rewind removes only locks.
     RewindKeepsVersions,
+    /// A standby's removal of a range also takes the later versions.
+    RemovalTakesLaterVersions,
+    /// An import leaves no record for incremental backups.
+    ImportLeavesNoRecord,
     /// The nodes of a mirror's primary record no gaps.
     MirrorOmitsGaps,
     /// A lease uses only the steady clocks, which stop while the machine is paused.

@@ -29,7 +29,7 @@ pub(in crate::ctl) struct WatchArgs {
     /// Exit after the changes up to this time, like 2030-01-31T09:30:00Z, or timestamp.
     #[arg(long, value_name = "TIME")]
     until: Option<backup::Moment>,
-    /// Memory for sorting changes, in MiB. A larger backlog is read several times.
+    /// Memory for sorting changes, in MiB. A larger backlog waits in encrypted files in TMPDIR.
     #[arg(long, value_name = "MIB", default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..))]
     sort_memory: u32,
 }
@@ -93,8 +93,9 @@ impl Watch<'_> {
             }
             let is_first = std::mem::replace(&mut position, feed.resolved().min(until)) == start;
             // Until all stores have advanced the feed, a raw write may get a cached timestamp below its start.
-            if position > start && (is_first || is_due || !changes.is_empty() || position == until) {
-                Box::pin(self.check_restores((start, position))).await?;
+            if !changes.is_empty() || (position > start && (is_first || is_due || position == until)) {
+                let newest = changes.last().map_or(position, |change| change.commit_ts.max(position));
+                Box::pin(self.check_restores((start, newest))).await?;
                 self.print(&changes, position)?;
             }
         }
@@ -138,7 +139,12 @@ impl Watch<'_> {
             "end_key": console.key(end),
             "incomplete": range.is_incomplete,
         });
-        json!({ "resolved_ts": (change.commit_ts - 1).to_string(), "delete_range": delete })
+        let name = match range {
+            DeletedRange { is_import: true, .. } => "import_range",
+            DeletedRange { is_destruction: true, .. } => "destroy_range",
+            _ => "delete_range",
+        };
+        json!({ "resolved_ts": (change.commit_ts - 1).to_string(), name: delete })
     }
 
     fn describe(&self, change: &Change) -> Value {

@@ -3,6 +3,7 @@
 mod copy;
 mod promote;
 mod rewind;
+mod saver;
 mod start;
 mod stop;
 mod switch;
@@ -10,8 +11,9 @@ mod verify;
 mod wait;
 
 pub use copy::{Copied, CopyMode, RawDifference, RawMismatch, copy};
-pub use promote::{Promotion, promote};
+pub use promote::{Promotion, fence_former, promote};
 pub use rewind::{Lost, export, rewind};
+pub use saver::Saver;
 pub use start::start;
 pub use stop::stop;
 pub use switch::{SwitchOptions, Switched, switch};

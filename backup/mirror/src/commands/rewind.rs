@@ -8,7 +8,7 @@ use client::{Change, ChangeFeed, Extras, FeedOptions, KeyRange, LockPolicy};
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::cdcpb::event::Row;
 
-use crate::roles::{end_flashbacks, finish_rewinding};
+use crate::roles::{end_flashbacks, fence_for_good, finish_rewinding};
 use crate::rows::Query;
 use crate::{Command, Error, Options, Pair, Result, Rewound, Side, State, keys};
 
@@ -31,31 +31,10 @@ pub fn export<'a>(
     sink: &'a mut dyn FnMut(Lost) -> Result<()>,
 ) -> Command<'a, bool> {
     Box::pin(async move {
-        let (pair, former) = (Pair::read(sides).await?, sides[1]);
-        let [primary, seen] = &pair.records;
-        match pair.state {
-            State::Rewinding(1) | State::Mirroring(0) => return Ok(false),
-            State::Diverged(1) if seen.is_primary() => check(&pair).await?,
-            State::Diverged(1) | State::Trial(1) => {
-                return Err(Error::Refused(
-                    "only the writes of a former primary can be exported, not those of a trial".into(),
-                ));
-            }
-            _ => return Err(pair.refusal()),
-        }
-        let since = primary.promoted_at;
-        if !former.hold_gc(since, seen.gc_hold_s).await? {
-            return Err(Error::Refused(format!(
-                "GC on {former} has passed the promotion, so its later writes cannot be listed; back it up, and use --discard"
-            )));
-        }
-        let fence = |record: MirrorRecord| MirrorRecord {
-            fence_ms: 0,
-            awaits_stores: true,
-            stopped_stores: stopped_stores.into(),
-            ..record.with_role(MirrorRole::Fenced)
+        let former = sides[1];
+        let Some((fenced, since)) = despite_run(async || fence_for_export(sides, stopped_stores).await).await? else {
+            return Ok(false);
         };
-        let fenced = former.update(seen, fence).await?;
         Box::pin(end_flashbacks(former, &fenced)).await?;
         // A trial may have deleted these keys on the new primary, so that this cluster has their only copy.
         for range in keys::cut(&sides[0].changed_at_promotion().await?, &keys::parts(former.api, false)) {
@@ -68,6 +47,38 @@ pub fn export<'a>(
         let ranges = keys::union(gaps.iter().filter_map(keys::of_gap));
         ranges.into_iter().map(Lost::Range).try_for_each(sink).map(|()| true)
     })
+}
+
+/// Repeats a step whose record `run` has changed first, as when it fences a former primary.
+async fn despite_run<T>(step: impl AsyncFn() -> Result<T>) -> Result<T> {
+    loop {
+        match Box::pin(step()).await {
+            Err(Error::Superseded) => {}
+            outcome => return outcome,
+        }
+    }
+}
+
+/// Returns the former primary's fenced record and the promotion's frontier, unless the rewind has already begun.
+async fn fence_for_export(sides: [&Side; 2], stopped_stores: &[u64]) -> Result<Option<(MirrorRecord, u64)>> {
+    let (pair, former) = (Pair::read(sides).await?, sides[1]);
+    let [primary, seen] = &pair.records;
+    match pair.state {
+        State::Rewinding(1) | State::Mirroring(0) => return Ok(None),
+        State::Diverged(1) if seen.is_primary() => check(&pair).await?,
+        State::Diverged(1) | State::Trial(1) => {
+            return Err(Error::Refused(
+                "only the writes of a former primary can be exported, not those of a trial".into(),
+            ));
+        }
+        _ => return Err(pair.refusal()),
+    }
+    if !former.hold_gc(primary.promoted_at, seen.gc_hold_s).await? {
+        return Err(Error::Refused(format!(
+            "GC on {former} has passed the promotion, so its later writes cannot be listed; back it up, and use --discard"
+        )));
+    }
+    Ok(Some((fence_for_good(former, seen, stopped_stores).await?, primary.promoted_at)))
 }
 
 async fn export_rows(
@@ -141,57 +152,95 @@ fn may_have_gone_back(former: &MirrorRecord, primary: &MirrorRecord) -> bool {
 }
 
 /// Removes the writes of `sides[1]` that `sides[0]` lacks, and makes it the standby. Those of a former primary are removed
-/// only if `may_discard`. Returns `None` if it is a standby already.
+/// only if `may_discard`. It also cancels a promotion that has not finished. Returns `None` if it is a standby already.
 pub fn rewind<'a>(
     sides: [&'a Side; 2],
     (may_discard, stopped_stores): (bool, &'a [u64]),
     progress: &'a dyn Progress,
 ) -> Command<'a, Option<Rewound>> {
     Box::pin(async move {
-        let (pair, side) = (Pair::read(sides).await?, sides[1]);
-        let [primary, seen] = &pair.records;
-        let frontier = match pair.state {
-            State::Mirroring(0) => return Ok(None),
-            State::Rewinding(1) | State::Trial(1) => seen.frontier,
-            State::Diverged(1) if seen.is_primary() && !may_discard => {
-                return Err(Error::Refused(format!(
-                    "{side} may have commits that {} lacks; save them with --export FILE, or give them up with --discard",
-                    sides[0]
-                )));
-            }
-            State::Diverged(1) if seen.is_primary() => primary.promoted_at,
-            State::Diverged(1) => primary.promoted_at.min(seen.frontier),
-            _ => return Err(pair.refusal()),
-        };
-        let stopped = |record| MirrorRecord { stopped_stores: stopped_stores.into(), ..record };
-        let rewinding = if pair.state == State::Rewinding(1) {
-            side.update(seen, stopped).await?
-        } else {
-            check(&pair).await?;
-            let must_compare =
-                pair.state == State::Diverged(1) && seen.is_primary() && may_have_gone_back(seen, primary);
-            if must_compare {
-                progress.note(&format!("warning: {side} may lack earlier commits too, so all its data is compared"));
-            }
-            let change = |record: MirrorRecord| MirrorRecord {
-                pending: if must_compare { vec![Default::default()] } else { record.pending.clone() },
-                next_role: MirrorRole::Standby,
-                epoch: primary.epoch,
-                frontier,
-                checkpoint: frontier,
-                awaits_stores: true,
-                is_first_copy: false,
-                ..stopped(record).with_role(MirrorRole::Rewinding)
-            };
-            side.update(seen, change).await?
-        };
+        let begin = async || begin(&Pair::read(sides).await?, (may_discard, stopped_stores), progress).await;
+        let Some(rewinding) = despite_run(begin).await? else { return Ok(None) };
+        let primary = sides[0].record().await?;
         if primary.is_peer_in_trial {
-            sides[0].update(primary, |record| MirrorRecord { is_peer_in_trial: false, ..record }).await?;
+            sides[0].update(&primary, |record| MirrorRecord { is_peer_in_trial: false, ..record }).await?;
         }
-        match Box::pin(finish_rewinding(side, &rewinding, Some((sides[0], primary)), progress)).await {
+        match Box::pin(finish_rewinding((sides[1], &rewinding), Some((sides[0], &primary)), false, progress)).await {
             // `run` finishes it too.
-            Err(_) if Pair::read(sides).await?.state == State::Mirroring(0) => Ok(Some(Rewound::at(frontier))),
+            Err(_) if Pair::read(sides).await?.state == State::Mirroring(0) => {
+                Ok(Some(Rewound::at(rewinding.frontier)))
+            }
             outcome => outcome.map(Some),
         }
     })
+}
+
+/// Stores the record in which the second cluster is rewound, and returns it.
+async fn begin(
+    pair: &Pair<'_>,
+    (may_discard, stopped_stores): (bool, &[u64]),
+    progress: &dyn Progress,
+) -> Result<Option<MirrorRecord>> {
+    let ([source, side], [primary, seen]) = (pair.sides, &pair.records);
+    let stopped = |record| MirrorRecord { stopped_stores: stopped_stores.into(), ..record };
+    let to_standby =
+        |record| MirrorRecord { next_role: MirrorRole::Standby, ..stopped(record).with_role(MirrorRole::Rewinding) };
+    let frontier = match pair.state {
+        State::Mirroring(0) if seen.peer_revision < i64::MAX => return Ok(None),
+        State::Mirroring(0) if may_discard => {
+            let (pending, is_first_copy) = (vec![Default::default()], false);
+            let change = |record| MirrorRecord {
+                pending: pending.clone(),
+                is_first_copy,
+                peer_revision: 0,
+                ..to_standby(record)
+            };
+            return side.update(seen, change).await.map(Some);
+        }
+        State::Mirroring(0) => {
+            return Err(Error::Refused(format!(
+                "{source} has gone back in time, and {side} may have the only copy of commits; keep them with `basalt \
+                 mirror promote --force --to {side}`, or give them up with --discard"
+            )));
+        }
+        State::Rewinding(1) => return side.update(seen, stopped).await.map(Some),
+        State::Promoting(1)
+            if seen.next_role != MirrorRole::Independent && primary.is_primary() && primary.epoch == seen.epoch =>
+        {
+            base::rare::reached("mirror cancels a promotion");
+            return side.update(seen, to_standby).await.map(Some);
+        }
+        State::Trial(1) => seen.frontier,
+        State::Diverged(1) if seen.is_primary() && !may_discard => {
+            return Err(Error::Refused(format!(
+                "{side} may have commits that {source} lacks; save them with --export FILE, or give them up with --discard"
+            )));
+        }
+        State::Diverged(1) if seen.is_primary() => primary.promoted_at,
+        State::Diverged(1) => primary.promoted_at.min(seen.frontier),
+        _ => return Err(pair.refusal()),
+    };
+    check(pair).await?;
+    let must_compare = seen.is_primary() && may_have_gone_back(seen, primary);
+    if must_compare {
+        progress.note(&format!("warning: {side} may lack earlier commits too, so all its data is compared"));
+    }
+    let change = |mut record: MirrorRecord| {
+        if record.is_primary() {
+            // Its own copy of the checkpoint is as old as its data, whether that was restored or not.
+            (record.replay_from, record.closed_at, record.doubts) =
+                (record.checkpoint.min(frontier), frontier, Vec::new());
+        }
+        MirrorRecord {
+            pending: if must_compare { vec![Default::default()] } else { record.pending.clone() },
+            peer_revision: if record.epoch == primary.epoch { record.peer_revision } else { 0 },
+            epoch: primary.epoch,
+            frontier,
+            checkpoint: frontier,
+            awaits_stores: true,
+            is_first_copy: false,
+            ..to_standby(record)
+        }
+    };
+    side.update(seen, change).await.map(Some)
 }

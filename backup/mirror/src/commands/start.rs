@@ -71,6 +71,7 @@ pub fn start<'a>(
             let change = |seen: MirrorRecord| MirrorRecord {
                 readable_from: seen.readable_from,
                 skipped: seen.skipped.clone(),
+                holes: seen.holes.clone(),
                 checkpoint: closed.checkpoint,
                 ..fresh(&seen, target).with_role(MirrorRole::Primary)
             };
@@ -79,7 +80,7 @@ pub fn start<'a>(
         let primary = source.record().await?;
         source.announce(&primary).await?;
         source.update(&primary, |record| MirrorRecord { awaits_stores: false, ..record }).await?;
-        match Box::pin(finish_rewinding(target, &closed, None, progress)).await {
+        match Box::pin(finish_rewinding((target, &closed), None, false, progress)).await {
             Err(Error::Superseded) if Pair::read([source, target]).await?.state == State::Mirroring(0) => Ok(true),
             outcome => outcome.map(|_| true),
         }
@@ -88,15 +89,8 @@ pub fn start<'a>(
 
 /// Refuses what cannot work, before anything changes.
 async fn check([source, target]: [&Side; 2], stopped_stores: &[u64]) -> Result<()> {
-    let is_raw_v1 = match source.api {
-        ApiVersion::V1 => source.has_raw_v1_keys().await.map_err(|error| source.error(error))?,
-        api => api == ApiVersion::V1ttl,
-    };
-    if is_raw_v1 {
-        return Err(Error::Refused(format!(
-            "{source} has raw keys of API V1, which have no change feed; stop their writers, and use `basalt mirror copy`"
-        )));
-    } else if source.is_tikv && target.is_tikv {
+    source.check_no_raw_v1_keys().await?;
+    if source.is_tikv && target.is_tikv {
         return Err(Error::Refused("both clusters run TiKV; one must run Basalt".into()));
     }
     for side in [source, target].into_iter().filter(|side| !side.is_tikv) {
@@ -113,6 +107,7 @@ async fn check([source, target]: [&Side; 2], stopped_stores: &[u64]) -> Result<(
         return Err(has_data(target));
     }
     check_empty(target).await?;
+    Box::pin(Pair::check_sizes([source, target])).await?;
     target.check_no_log_backup().await?;
     pd_state::check_keyspaces(source, target).await?;
     let lead_ms = TimeStamp(target.timestamp().await?.saturating_sub(source.timestamp().await?)).millis();

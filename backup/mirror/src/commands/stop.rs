@@ -42,7 +42,7 @@ async fn step(side: &Side, seen: &MirrorRecord, progress: &dyn Progress) -> Resu
             ..record.with_role(MirrorRole::Rewinding)
         };
         let rewinding = side.update(seen, change).await?;
-        return Box::pin(finish_rewinding(side, &rewinding, None, progress)).await.map(Some);
+        return Box::pin(finish_rewinding((side, &rewinding), None, true, progress)).await.map(Some);
     } else {
         side.update(seen, |record| record.with_role(MirrorRole::Independent)).await?;
     }

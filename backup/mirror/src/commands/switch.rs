@@ -1,18 +1,19 @@
 //! `switch`: makes the standby the primary without a loss, and the primary its standby.
 //!
-//! The demotion of the primary is the commit point. Before it, a time limit lifts the fence. After it, any process opens the
+//! The switch first proves that the standby is whole and can serve, while the primary still accepts writes. The demotion of
+//! the primary is the commit point. Before it, a signal or a time limit lifts the fence. After it, any process opens the
 //! standby. Both are changes of the primary's one record, so they exclude each other.
 
 use std::time::Duration;
 
 use backup::Progress;
 use base::TimeStamp;
-use futures_util::future::try_join;
+use futures_util::future::{Either, select, try_join3};
 use pd_client::{MirrorRecord, MirrorRole};
 
-use super::wait;
+use super::{VerifyOptions, verify, wait};
 use crate::roles::{open, tikv_guards};
-use crate::{Command, Error, Pair, Result, Side, State, pd_state};
+use crate::{Command, Error, Options, Pair, Result, Side, State, pd_state};
 
 /// How long a TiKV must have had no commit for its clients to count as stopped.
 const SILENCE: Duration = Duration::from_secs(2);
@@ -95,7 +96,7 @@ async fn check(pair: &Pair<'_>, options: &SwitchOptions, progress: &dyn Progress
             "{source} runs TiKV, which cannot refuse writes; stop its clients or cut them off, and add --clients-stopped"
         )));
     }
-    check_verified(pair, standby).await?;
+    check_whole(pair, standby, false).await?;
     let lag = Duration::from_millis(TimeStamp(source.timestamp().await?.saturating_sub(standby.frontier)).millis());
     if lag > options.timeout / 2 {
         let (seconds, hint) = (lag.as_secs_f64(), wait::hint(standby));
@@ -110,6 +111,20 @@ async fn check(pair: &Pair<'_>, options: &SwitchOptions, progress: &dyn Progress
             ..primary.clone()
         })
         .await?;
+    let refusal = |error| Error::Refused(format!("{target} cannot take over, so {source} stays the primary: {error}"));
+    Box::pin(Pair::check_sizes(pair.sides)).await.map_err(refusal)?;
+    Box::pin(target.probe(progress)).await.map_err(refusal)?;
+    // A range delete leaves no trace in TiKV's feed, so only another comparison can find one.
+    if source.is_tikv && Duration::from_millis(standby.verified_ms) < options.timeout {
+        let differing =
+            verify(pair.sides, (&Options::default(), &VerifyOptions::default()), None, progress).await?.differing;
+        if differing > 0 {
+            return Err(needs_comparison(&format!("{differing} keys differ since the last one")));
+        }
+    } else if source.is_tikv {
+        let moment = backup::Moment(standby.verified_at);
+        progress.note(&format!("warning: a range delete on {source} after the comparison at {moment} goes unnoticed"));
+    }
     Box::pin(pd_state::copy(source, target))
         .await?
         .iter()
@@ -122,21 +137,42 @@ async fn check(pair: &Pair<'_>, options: &SwitchOptions, progress: &dyn Progress
     Ok(())
 }
 
-/// TiKV's feed has holes, and nothing keeps clients from writing to a standby that runs TiKV.
-async fn check_verified(pair: &Pair<'_>, standby: &MirrorRecord) -> Result<()> {
+/// Refuses a standby that may differ from its primary. Unless this look `is_last`, `run` may still compare what is in doubt.
+async fn check_whole(pair: &Pair<'_>, standby: &MirrorRecord, is_last: bool) -> Result<()> {
     let [source, target] = pair.sides;
-    let reason = match () {
-        () if !source.is_tikv && !target.is_tikv => return Ok(()),
-        () if standby.verified_at == 0 || standby.verified_until_s == 0 => "there is none",
-        () if standby.verified_until_s < executor::unix_time().seconds() => "the last one has expired",
-        () if source.is_tikv && tikv_guards::schema_version(source).await? != standby.verified_schema => {
-            "TiDB's schema has changed since the last one"
+    super::verify::check_no_running_job(standby)?;
+    if let Some(doubt) = standby.doubts.first().filter(|_| is_last) {
+        return Err(Error::Refused(format!("{target} may still lack changes of {}; repeat the command", doubt.cause)));
+    } else if target.loss().await?.is_some() {
+        return Err(Error::Refused(format!(
+            "{target} has had an unsafe recovery; let `basalt mirror run` compare its keys"
+        )));
+    } else if standby.foreign.is_some() {
+        return Err(Error::Refused(format!(
+            "another client has written to {target}; stop it, and run `basalt mirror verify --repair --for-switch --export FILE`"
+        )));
+    }
+    // TiKV's feed has holes, and nothing keeps clients from writing to a standby that runs TiKV.
+    let Some(tikv) = pair.sides.into_iter().find(|side| side.is_tikv) else { return Ok(()) };
+    Err(match () {
+        () if standby.verified_at == 0 || standby.verified_until_s == 0 => needs_comparison("there is none"),
+        () if standby.verified_until_s < executor::unix_time().seconds() => {
+            needs_comparison("the last one has expired")
+        }
+        () if tikv_guards::stores_hash(tikv).await? != standby.verified_stores => {
+            needs_comparison("a store of TiKV has started since the last one, and accepts imports")
+        }
+        () if source.is_tikv && !standby.follows_ddl => {
+            Error::Refused("no process follows TiDB's DDL jobs; start `basalt mirror run` from this release".into())
         }
         () => return Ok(()),
-    };
-    Err(Error::Refused(format!(
+    })
+}
+
+fn needs_comparison(reason: &str) -> Error {
+    Error::Refused(format!(
         "a switch with TiKV needs a clean comparison, and {reason}; run `basalt mirror verify --repair --for-switch`"
-    )))
+    ))
 }
 
 /// Fences the primary, waits for the standby, and commits the switch. Returns the records from then.
@@ -148,15 +184,18 @@ async fn demote(pair: &Pair<'_>, options: &SwitchOptions) -> Result<[MirrorRecor
         stopped_stores: options.stopped_stores.clone(),
         ..record.with_role(MirrorRole::Fenced)
     };
+    // From here on, a signal must not end the process with the fence in place.
+    let interruption = Box::pin(executor::shutdown_signal());
     let fenced = source.update(&pair.records[0], fence).await?;
-    let standby = match executor::timeout(options.timeout, Box::pin(drain(pair, &fenced, options))).await {
-        Ok(Ok(standby)) => standby,
-        failed => {
-            let cause = failed.map_or("the standby has not caught up within --timeout".into(), |drained| {
-                drained.err().map(|error| error.to_string()).unwrap_or_default()
-            });
-            return Err(abandon(source, &fenced, &cause).await);
-        }
+    let drained = select(interruption, Box::pin(executor::timeout(options.timeout, drain(pair, &fenced, options))));
+    let standby = match drained.await {
+        Either::Left(_) => Err("the command was interrupted".into()),
+        Either::Right((Err(_), _)) => Err("the standby has not caught up within --timeout".into()),
+        Either::Right((Ok(drained), _)) => drained.map_err(|error| error.to_string()),
+    };
+    let standby = match standby {
+        Ok(standby) => standby,
+        Err(cause) => return Err(abandon(source, &fenced, &cause).await),
     };
     let demote = |record: MirrorRecord| MirrorRecord {
         next_role: MirrorRole::Standby,
@@ -166,6 +205,13 @@ async fn demote(pair: &Pair<'_>, options: &SwitchOptions) -> Result<[MirrorRecor
         last_commit: standby.last_commit,
         runner: standby.runner,
         has_tidb: standby.has_tidb,
+        closed_at: standby.frontier,
+        // A TiKV has the state of the frontier at the frontier itself, and any later commit there is another client's.
+        own_ts: standby.frontier,
+        watched_until: if source.is_tikv { standby.frontier } else { 0 },
+        doubts: Vec::new(),
+        foreign: None,
+        peer_revision: 0,
         pending: Vec::new(),
         is_first_copy: false,
         awaits_stores: false,
@@ -182,7 +228,10 @@ async fn drain(pair: &Pair<'_>, fenced: &MirrorRecord, options: &SwitchOptions) 
         wait::frontier(target, fenced.epoch, ts, options.timeout).await
     };
     // Once the frontier has passed the fence, no lock is left. The commits of those locks are below the next timestamp.
-    let (first, _) = try_join(catch_up(), Box::pin(pd_state::copy(source, target))).await?;
+    let watch = async {
+        if target.is_tikv { wait::watched(target, fenced.epoch, options.timeout).await.map(drop) } else { Ok(()) }
+    };
+    let (first, ..) = try_join3(catch_up(), Box::pin(pd_state::copy(source, target)), watch).await?;
     if source.is_tikv {
         executor::sleep(SILENCE).await;
     }
@@ -190,7 +239,7 @@ async fn drain(pair: &Pair<'_>, fenced: &MirrorRecord, options: &SwitchOptions) 
     if source.is_tikv && last.last_commit != first.last_commit {
         return Err(Error::Refused(format!("a client still writes to {source}")));
     }
-    check_verified(pair, &last).await.map(|()| last)
+    check_whole(pair, &last, true).await.map(|()| last)
 }
 
 async fn abandon(source: &Side, fenced: &MirrorRecord, cause: &str) -> Error {

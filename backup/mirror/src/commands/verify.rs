@@ -10,11 +10,12 @@ use std::time::Duration;
 use backup::{Progress, Unit};
 use base::Instant;
 use bytes::Bytes;
-use client::KeyRange;
-use pd_client::MirrorRecord;
+use client::{Change, KeyRange};
+use pd_client::{ForeignCommits, MirrorRecord};
 
-use super::wait;
-use crate::roles::tikv_guards::{schema_version, suspend_imports};
+use super::saver::{Saver, save_foreign};
+use super::{Lost, wait};
+use crate::roles::tikv_guards::{stores_hash, suspend_imports};
 use crate::rows::{Mismatch, Query, expiry_margin, mismatches};
 use crate::run::RateLimit;
 use crate::side::Lanes;
@@ -41,6 +42,8 @@ const REPAIRS_MAX: usize = 1024;
 pub struct VerifyOptions {
     /// Has the running mirror reconcile the ranges that differ.
     pub repairs: bool,
+    /// Lets a repair without a [`Saver`] remove what only the standby has.
+    pub may_discard: bool,
     /// For a switch with TiKV: how long the result stays valid, during which TiKV refuses imports.
     pub valid_for: Option<Duration>,
 }
@@ -71,6 +74,10 @@ pub struct Comparison {
     pub repaired: u64,
     /// Some of the keys that differ, or did.
     pub examples: Vec<Difference>,
+    /// The commits of other clients on a standby that runs TiKV, unless the repair has dealt with them.
+    pub foreign: Option<ForeignCommits>,
+    /// Whether the standby may have the only copy of what differs, so that a repair must save it or be told not to.
+    pub needs_consent: bool,
 }
 
 /// A range in which keys differ.
@@ -83,12 +90,14 @@ struct Suspect {
 }
 
 impl Suspect {
-    fn add(&mut self, Mismatch { key, source, target }: Mismatch<'_>) {
-        let single = KeyRange::new(key, &[&key[..], &[0]].concat());
+    /// Unless `has_stable_values`, the key counts as the same difference whatever its values are.
+    fn add(&mut self, Mismatch { key, source, target }: Mismatch<'_>, has_stable_values: bool) {
+        let single = keys::single(key);
         self.range = Some(self.range.as_ref().map_or(single.clone(), |range| range.hull(&single)));
         self.keys += 1;
         if self.fingerprints.len() < FINGERPRINTS_MAX {
-            let values = [source, target].map(|row| row.map_or(0, |row| base::hash::fold_bytes(1, &row.value)));
+            let values = [source, target]
+                .map(|row| row.filter(|_| has_stable_values).map_or(0, |row| base::hash::fold_bytes(1, &row.value)));
             self.fingerprints.insert(values.into_iter().fold(base::hash::fold_bytes(0, key), base::hash::fold));
         }
         if self.examples.len() < EXAMPLES_MAX {
@@ -101,10 +110,21 @@ impl Suspect {
     }
 }
 
-/// Compares the primary and the standby, which may be in either order.
+/// Refuses a switch, and a comparison for one, while a DDL job writes past TiKV's feed.
+pub(super) fn check_no_running_job(standby: &MirrorRecord) -> Result<()> {
+    standby.doubts.iter().find(|doubt| doubt.is_running).map_or(Ok(()), |doubt| {
+        Err(Error::Refused(format!(
+            "{} has not ended, and TiKV's feed omits what it writes; let TiDB finish or cancel it, and repeat the command",
+            doubt.cause
+        )))
+    })
+}
+
+/// Compares the primary and the standby, which may be in either order. `saver` gets the standby's rows that a repair changes.
 pub fn verify<'a>(
     sides: [&'a Side; 2],
     (options, verify): (&'a Options, &'a VerifyOptions),
+    saver: Option<&'a dyn Saver>,
     progress: &'a dyn Progress,
 ) -> Command<'a, Comparison> {
     Box::pin(async move {
@@ -116,7 +136,8 @@ pub fn verify<'a>(
             return Err(Error::Refused(format!("{target} has no complete copy yet; see `basalt mirror status`")));
         }
         let (rate, record) = (RateLimit::new(options.bytes_per_second), RefCell::new((record, executor::now())));
-        Verifier { source, target, options, verify, progress, rate, record, read: Cell::default() }.run().await
+        let (read, is_saving) = Default::default();
+        Verifier { source, target, options, verify, saver, progress, rate, record, read, is_saving }.run().await
     })
 }
 
@@ -125,6 +146,9 @@ struct Verifier<'a> {
     target: &'a Side,
     options: &'a Options,
     verify: &'a VerifyOptions,
+    saver: Option<&'a dyn Saver>,
+    /// Whether the running pass gives the saver the rows that differ.
+    is_saving: Cell<bool>,
     progress: &'a dyn Progress,
     rate: RateLimit,
     /// The standby's record, and when it was read.
@@ -135,16 +159,29 @@ struct Verifier<'a> {
 
 impl Verifier<'_> {
     async fn run(&self) -> Result<Comparison> {
-        let (source, mut schema) = (self.source, String::new());
-        let mut valid_until = self.guard().await?;
-        if valid_until > 0 {
-            schema = schema_version(source).await?;
-        }
+        let (source, target, began) = (self.source, self.target, executor::now());
+        let tikv = [source, target].into_iter().find(|side| side.is_tikv);
         // A TiKV has no timestamp of the frontier before the first checkpoint.
-        if valid_until > 0 || self.target.is_tikv {
+        if tikv.is_some() || !self.record.borrow().0.doubts.is_empty() {
             self.catch_up(FIRST_STALL_TIMEOUT).await?;
         }
-        let mut result = Comparison { frontier: self.record.borrow().0.frontier, ..Comparison::default() };
+        let mut verified_stores = 0;
+        if let Some(tikv) = tikv.filter(|_| self.verify.valid_for.is_some()) {
+            // The job could not ingest its files any more.
+            check_no_running_job(&self.record.borrow().0)?;
+            verified_stores = stores_hash(tikv).await?;
+        }
+        let mut valid_until = self.guard().await?;
+        if valid_until > 0 {
+            self.catch_up(FIRST_STALL_TIMEOUT).await?;
+        }
+        source.check_no_raw_v1_keys().await?;
+        let loss = source.loss().await?;
+        let is_alone = target.is_tikv || loss.is_some();
+        let needs_consent = is_alone && self.saver.is_none() && !self.verify.may_discard;
+        let mut result =
+            Comparison { frontier: self.record.borrow().0.frontier, needs_consent, ..Comparison::default() };
+        let settled = Box::pin(self.save_foreign(needs_consent)).await?;
         let regions = source.count_regions(&KeyRange::default()).await.map_err(|error| source.error(error))?;
         self.progress.start("comparing", regions, Unit::Regions);
         let mut rest = keys::parts(source.api, false);
@@ -160,18 +197,55 @@ impl Verifier<'_> {
             valid_until = self.guard().await?;
         }
         (result.keys, result.bytes) = self.read.get();
-        let verified_at = if result.differing == 0 { result.frontier } else { 0 };
-        let change = |record: MirrorRecord| match valid_until {
-            // The last comparison for a switch stays valid.
-            0 if verified_at > 0 && record.verified_at > 0 => MirrorRecord { verified_at, ..record },
-            _ => MirrorRecord { verified_at, verified_schema: schema.clone(), verified_until_s: valid_until, ..record },
+        if let Some(revision) = loss.filter(|_| result.differing == 0) {
+            source.remove_loss(revision).await?;
+        }
+        self.foreign().await?;
+        let (settled, verified_ms) =
+            (settled.filter(|_| result.differing == 0), executor::now().since(began).as_millis() as u64);
+        let change = |record: MirrorRecord| {
+            let later = |foreign: ForeignCommits| match settled {
+                Some(until) => (foreign.last > until).then_some(ForeignCommits { first: until + 1, ..foreign }),
+                None => Some(foreign),
+            };
+            let foreign = record.foreign.and_then(later);
+            let verified_at = if result.differing == 0 && foreign.is_none() { result.frontier } else { 0 };
+            match valid_until {
+                // The last comparison for a switch stays valid.
+                0 if verified_at > 0 && record.verified_at > 0 => MirrorRecord { verified_at, foreign, ..record },
+                verified_until_s => {
+                    MirrorRecord { verified_at, verified_stores, verified_ms, verified_until_s, foreign, ..record }
+                }
+            }
         };
         loop {
-            match self.target.update(&self.refresh(0, Duration::ZERO).await?, &change).await {
+            match target.update(&self.refresh(0, Duration::ZERO).await?, &change).await {
                 Err(Error::Superseded) => {}
-                outcome => return outcome.map(|_| result),
+                stored => return Ok(Comparison { foreign: stored?.foreign, ..result }),
             }
         }
+    }
+
+    /// Returns the commits of other clients on the standby so far.
+    async fn foreign(&self) -> Result<Option<ForeignCommits>> {
+        let epoch = self.record.borrow().0.epoch;
+        match self.target.is_tikv {
+            true => Ok(wait::watched(self.target, epoch, FIRST_STALL_TIMEOUT).await?.foreign),
+            false => Ok(None),
+        }
+    }
+
+    /// Saves or gives up those commits for a repair. Returns the timestamp of the last.
+    async fn save_foreign(&self, needs_consent: bool) -> Result<Option<u64>> {
+        let Some(foreign) = self.foreign().await?.filter(|_| self.verify.repairs && !needs_consent) else {
+            return Ok(None);
+        };
+        // The comparison reads TiKV at the last checkpoint, which must have them.
+        self.catch_up(FIRST_STALL_TIMEOUT).await?;
+        if let Some(saver) = self.saver {
+            save_foreign(self.target, foreign, self.options, saver).await?;
+        }
+        Ok(Some(foreign.last))
     }
 
     /// Suspends TiKV's imports, if the comparison is for a switch. Returns the Unix time up to which they are, or 0.
@@ -200,8 +274,14 @@ impl Verifier<'_> {
         let keys_of = |suspects: &[Suspect]| suspects.iter().map(|suspect| suspect.keys).sum::<u64>();
         result.examples.extend(differing.iter().flat_map(|suspect| &suspect.examples).take(EXAMPLES_MAX).cloned());
         result.examples.truncate(EXAMPLES_MAX);
-        if self.verify.repairs && !differing.is_empty() {
+        if self.verify.repairs && !differing.is_empty() && !result.needs_consent {
             let (source, ranges, before) = (self.source, ranges_of(&differing), keys_of(&differing));
+            if let Some(saver) = self.saver {
+                self.is_saving.set(true);
+                self.pass(ranges.clone(), None, || {}).await?;
+                self.is_saving.set(false);
+                saver.sync()?;
+            }
             for range in keys::coarsen(&ranges, REPAIRS_MAX) {
                 let (name, range) = (
                     format!("repair-{:016x}", executor::with_rng(base::Prng::next_u64)),
@@ -283,9 +363,14 @@ impl Verifier<'_> {
                 let expires = |row: &proto::cdcpb::event::Row| (1..=expiry).contains(&row.expire_ts_unix_secs);
                 found.source.is_none_or(expires) && found.target.is_none_or(expires)
             };
-            mismatches(inside, &present, is_basalt)
-                .filter(|found| !is_expiring(found))
-                .for_each(|found| suspect.add(found));
+            for found in mismatches(inside, &present, is_basalt).filter(|found| !is_expiring(found)) {
+                if let Some(saver) = self.saver.filter(|_| self.is_saving.get()) {
+                    saver.save(Lost::Change(change_of(&found, query.ts)))?;
+                }
+                // Another client may keep changing a key of a TiKV. Its raw keys also differ while the mirror writes them.
+                let has_stable_values = !target.is_tikv || target.is_raw(found.key);
+                suspect.add(found, has_stable_values);
+            }
             rest = range.after(&part);
         }
         Ok((covered, suspect))
@@ -295,6 +380,14 @@ impl Verifier<'_> {
         self.read.update(|before| (before.0 + keys, before.1 + bytes));
         self.rate.charge(bytes).await;
     }
+}
+
+/// Returns the standby's state of a key that differs at `ts`.
+fn change_of(found: &Mismatch<'_>, ts: u64) -> Change {
+    let (key, value) = (found.key.clone(), found.target.map(|row| row.value.clone()));
+    let (start_ts, commit_ts, expires) =
+        found.target.map_or((ts, ts, 0), |row| (row.start_ts, row.commit_ts, row.expire_ts_unix_secs));
+    Change { key, value, start_ts, commit_ts, expires, ..Change::default() }
 }
 
 fn ranges_of(suspects: &[Suspect]) -> Vec<KeyRange> {

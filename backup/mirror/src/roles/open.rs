@@ -33,7 +33,7 @@ pub(crate) async fn open(
             frontier: demoted.frontier,
             checkpoint: demoted.frontier,
             awaits_stores: false,
-            ..record.with_role(MirrorRole::Primary)
+            ..super::rewinding::without_progress(record).with_role(MirrorRole::Primary)
         })
         .await?;
     // The hold of the standby is still in force, and the next `run` renews it.

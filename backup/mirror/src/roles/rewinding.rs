@@ -4,11 +4,13 @@ use std::cell::RefCell;
 
 use backup::{Progress, Unit};
 use client::{KeyRange, Region};
-use pd_client::{MirrorRecord, MirrorRole};
+use pd_client::{MirrorHole, MirrorRecord, MirrorRole};
 use proto::basalt::MirrorRequest;
 
+use super::tikv_undo;
+use crate::rows::Writer;
 use crate::side::{Lanes, PROMOTION_GAP};
-use crate::{Result, Side, keys};
+use crate::{Error, Options, Result, Side, keys};
 
 /// The regions that are rewound at a time. Most have nothing to remove, and cost one round trip.
 const REGIONS_AT_ONCE: usize = 128;
@@ -20,9 +22,11 @@ const RANGES_MAX: usize = 64;
 pub struct Rewound {
     /// The cluster has the commits up to this timestamp. 0 if its data is of no single moment.
     pub frontier: u64,
+    /// No key differs at this timestamp, apart from imports and range deletes on a TiKV; 0 if there is no such one.
+    pub complete_at: u64,
     /// The locks and versions that this process has removed.
     pub removed: u64,
-    /// The user keys that imports and range deletes have changed since, which no rewind can undo.
+    /// The user keys that imports and range deletes have changed since, which no rewind can undo, and those in doubt.
     pub changed: Vec<KeyRange>,
     max_ts: u64,
 }
@@ -30,25 +34,46 @@ pub struct Rewound {
 impl Rewound {
     /// Describes a rewind that another process has done.
     pub(crate) fn at(frontier: u64) -> Rewound {
-        Rewound { frontier, ..Rewound::default() }
+        Rewound { frontier, complete_at: frontier, ..Rewound::default() }
     }
 }
 
-/// Finishes the rewind of `seen`. `primary` is the other cluster's record if it matters.
+/// Finishes the rewind of `seen`. `primary` is the other cluster's record if it matters. Unless `is_forced`, a promotion
+/// fails before it opens a cluster in which keys may differ.
 pub(crate) async fn finish_rewinding(
-    side: &Side,
-    seen: &MirrorRecord,
+    (side, seen): (&Side, &MirrorRecord),
     primary: Option<(&Side, &MirrorRecord)>,
+    is_forced: bool,
     progress: &dyn Progress,
 ) -> Result<Rewound> {
     let used = side.announce(seen).await?;
-    let record = settle(side, seen).await?;
-    let mut rewound = if side.is_tikv { Rewound::default() } else { remove_above(side, &record, progress).await? };
+    let mut record = settle(side, seen).await?;
+    if !record.removals.is_empty() {
+        Writer { side, generation: record.generation, options: &Options::default() }.remove(&record).await?;
+        record = side.update(&record, |record| MirrorRecord { removals: Vec::new(), ..record }).await?;
+    }
+    let stays_standby = record.next_role == MirrorRole::Standby;
+    let mut rewound = match side.is_tikv {
+        true if stays_standby => Rewound::default(),
+        true => Box::pin(tikv_undo::undo(side, &record)).await?,
+        false => remove_above(side, &record, progress).await?,
+    };
     let (_, gaps) = side.retry("read the gaps", async || Ok(side.pd.mirror_record_and_gaps().await?)).await?;
     let gaps = gaps.iter().filter(|_| !side.is_tikv).filter_map(keys::of_gap);
-    rewound.changed = keys::coarsen(&keys::union(rewound.changed.into_iter().chain(gaps)), RANGES_MAX);
-    rewound.frontier = record.frontier;
-    if record.next_role == MirrorRole::Standby {
+    rewound.changed.extend(gaps);
+    let has_loss = !stays_standby && side.loss().await?.is_some();
+    rewound.changed.extend(has_loss.then(KeyRange::default));
+    (rewound.frontier, rewound.complete_at) =
+        (record.frontier, if rewound.changed.is_empty() { record.complete_at() } else { 0 });
+    let doubts = record.doubts.iter().filter(|_| !stays_standby).flat_map(|doubt| keys::all_from_stored(&doubt.ranges));
+    rewound.changed = keys::coarsen(&keys::union(rewound.changed.into_iter().chain(doubts)), RANGES_MAX);
+    if let Some(first) = rewound.changed.first().filter(|_| record.next_role == MirrorRole::Primary && !is_forced) {
+        return Err(Error::Refused(format!(
+            "{side} cannot be taken back to its frontier in {first}, after an import, a range delete or a recovery; open it \
+             with the keys that it has by adding --force, or cancel the promotion with `basalt mirror rewind`"
+        )));
+    }
+    if stays_standby {
         // A TiKV has the mirrored rows at its own timestamps, all of which are below its opening.
         let from_tikv = primary.filter(|(primary, _)| primary.is_tikv).map(|(_, primary)| primary.opened_at);
         let is_switch = |opened_at: &u64| record.frontier > 0 && *opened_at > record.position();
@@ -72,7 +97,12 @@ async fn settle(side: &Side, seen: &MirrorRecord) -> Result<MirrorRecord> {
     }
     // The cluster may have had writes of its own. A transaction that has read those must not go on in another history.
     let readable_from = if record.awaits_stores { side.timestamp().await? } else { 0 }.max(record.readable_from);
-    side.update(&record, |record| MirrorRecord { awaits_stores: false, readable_from, ..record }).await
+    let change = |mut record: MirrorRecord| {
+        // What lies above the frontier goes, whole or not.
+        record.holes.retain(|hole| hole.before != MirrorHole::OPEN);
+        MirrorRecord { awaits_stores: false, readable_from, ..record }
+    };
+    side.update(&record, change).await
 }
 
 async fn remove_above(side: &Side, record: &MirrorRecord, progress: &dyn Progress) -> Result<Rewound> {
@@ -119,6 +149,12 @@ pub(crate) async fn end_flashbacks(side: &Side, fenced: &MirrorRecord) -> Result
     side.in_lanes(vec![KeyRange::default()], Lanes { count: REGIONS_AT_ONCE, until: None }, step, || {}).await.map(drop)
 }
 
+/// Returns the record without what concerns only a standby and its present primary.
+pub(super) fn without_progress(record: MirrorRecord) -> MirrorRecord {
+    let (doubts, follows_ddl, foreign, watched_until, replay_from) = Default::default();
+    MirrorRecord { doubts, follows_ddl, foreign, watched_until, replay_from, ..record }
+}
+
 async fn become_standby(side: &Side, seen: &MirrorRecord, changed: &[KeyRange], start: Option<u64>) -> Result<()> {
     let change = |record: MirrorRecord| {
         let pending = keys::union(record.pending.iter().map(keys::from_stored).chain(changed.iter().cloned()));
@@ -132,7 +168,6 @@ async fn become_standby(side: &Side, seen: &MirrorRecord, changed: &[KeyRange], 
             pending: pending.into_iter().map(keys::to_stored).collect(),
             copied_regions: (0, 0),
             verified_at: 0,
-            own_ts: 0,
             ..record.with_role(MirrorRole::Standby)
         }
     };
@@ -157,7 +192,7 @@ async fn become_writable(side: &Side, seen: &MirrorRecord, rewound: &Rewound, us
         promoted_at: record.frontier,
         checkpoint: record.frontier,
         pending: Vec::new(),
-        ..record.with_role(role)
+        ..if role == MirrorRole::Trial { record } else { without_progress(record) }.with_role(role)
     };
     let opened = side.update(seen, change).await?;
     if role == MirrorRole::Independent {

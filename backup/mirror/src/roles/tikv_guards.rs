@@ -1,14 +1,10 @@
-//! Keeps a comparison with TiKV valid until the switch. TiKV's feed omits imports, and the rows that TiDB's DDL rewrites.
+//! Keeps a comparison with TiKV valid until the switch. TiKV's feed omits imports.
 
 use std::time::Duration;
 
-use base::codec::memcomparable;
-use bytes::Bytes;
-use client::KeyRange;
 use futures_util::future::try_join_all;
 use proto::import_sstpb::{ImportSstClient, SuspendImportRpcRequest};
 
-use crate::rows::Query;
 use crate::{Result, Side};
 
 /// Has all stores refuse imports for `duration`, or accept them again if that is zero.
@@ -33,10 +29,10 @@ pub(crate) async fn suspend_imports(side: &Side, duration: Duration) -> Result<(
     if duration.is_zero() { Ok(()) } else { outcome.map(drop) }
 }
 
-/// Returns the version of TiDB's schema, which every DDL statement changes. It is empty without a TiDB.
-pub(crate) async fn schema_version(side: &Side) -> Result<String> {
-    let start: Bytes = [b"m", &memcomparable(b"SchemaVersionKey")[..], &u64::from(b's').to_be_bytes()].concat().into();
-    let key = KeyRange { end: [&start[..], &[0]].concat().into(), start };
-    let (_, rows) = side.read_values(&key, Query::rows(side.timestamp().await?, 1 << 20)).await?;
-    Ok(rows.first().map(|row| row.value.escape_ascii().to_string()).unwrap_or_default())
+/// Returns a value that changes when a store starts, which then accepts imports again.
+pub(crate) async fn stores_hash(side: &Side) -> Result<u64> {
+    let mut stores = side.retry("list the stores", async || Ok(side.pd.stores().await?)).await?;
+    stores.retain(pd_client::tikv_stores::has_data);
+    stores.sort_by_key(|store| store.id);
+    Ok(stores.iter().flat_map(|store| [store.id, store.start_timestamp as u64]).fold(1, base::hash::fold))
 }

@@ -57,7 +57,14 @@ impl Writer<'_> {
         };
         let stage = async |store| -> Attempt<Vec<SstMeta>> {
             let (requests, response) = MirrorClient::new(side.channel(store).await?).stage(side.call_context()).await?;
-            for rows in pages.iter().map(|page| -> Vec<Bytes> { page.encoded.clone() }) {
+            let mut all = pages.iter().flat_map(|page| &page.encoded).cloned().peekable();
+            while all.peek().is_some() {
+                let mut bytes = 0;
+                let mut fits = |row: &Bytes| {
+                    bytes += row.len();
+                    bytes == row.len() || bytes <= self.options.page_bytes
+                };
+                let rows = std::iter::from_fn(|| all.next_if(&mut fits)).collect();
                 requests.send(&MirrorRequest { rows, ssts: vec![meta.clone()], ..Default::default() }).await?;
             }
             requests.close();

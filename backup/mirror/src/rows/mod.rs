@@ -3,6 +3,8 @@
 mod compare;
 mod ingest;
 mod read;
+mod remove;
+mod tikv_raw;
 mod tikv_read;
 mod tikv_write;
 mod write;
@@ -13,7 +15,11 @@ use proto::cdcpb::event::row::OpType;
 
 pub(crate) use compare::{Mismatch, expiry_margin, mismatches};
 pub(crate) use read::{Page, Query};
+pub(crate) use tikv_write::COMMIT_WINDOW;
 pub(crate) use write::Writer;
+
+/// What a row costs besides its key and value.
+const ROW_BYTES: usize = 48;
 
 /// Returns the row of a put or a delete.
 pub(crate) fn row_of(change: Change) -> Row {
@@ -33,8 +39,6 @@ pub(crate) fn row_of(change: Change) -> Row {
 
 /// Returns the length of the first batch of `rows`: about `bytes` of those below the key `end`, and at least one.
 fn batch_length(rows: &[Row], end: &[u8], bytes: usize) -> usize {
-    /// What a row costs besides its key and value.
-    const ROW_BYTES: usize = 48;
     let mut total = 0;
     let fits = |row: &&Row| {
         total += ROW_BYTES + row.key.len() + row.value.len();

@@ -40,6 +40,11 @@ pub(crate) struct Page {
 }
 
 impl Page {
+    /// Returns a measure of the work to delete its keys one by one.
+    pub(crate) fn weight(&self) -> usize {
+        (self.bytes + self.keys * super::ROW_BYTES as u64) as usize
+    }
+
     pub(super) fn of(range: KeyRange, rows: &[Row]) -> Page {
         let bytes = rows.iter().map(|row| (row.key.len() + row.value.len()) as u64).sum();
         Page {
@@ -53,14 +58,10 @@ impl Page {
 }
 
 impl Side {
-    /// Reads the first page of a range. The rows of a TiKV have the query's timestamp, except for raw ones: those are the
-    /// newest, and so may be later than that timestamp, or deletes.
+    /// Reads the first page of a range. The rows of a TiKV are those of [`scan`](Self::scan).
     pub(crate) async fn read(&self, range: &KeyRange, query: Query) -> Result<Page> {
         if self.is_tikv {
-            let (covered, rows) = match self.is_raw(&range.start) {
-                true => Box::pin(self.read_raw_versions(range, query)).await?,
-                false => self.scan(range, query).await?,
-            };
+            let (covered, rows) = self.scan(range, query).await?;
             return Ok(Page::of(covered, &rows));
         }
         let request = MirrorRequest {

@@ -28,7 +28,7 @@ impl Writer<'_> {
     }
 
     /// Like [`write`](Self::write), for rows of any age that were the newest at `ts`.
-    pub(super) async fn write_as_of(&self, mut rows: Vec<Row>, ts: u64) -> Result<()> {
+    pub(crate) async fn write_as_of(&self, mut rows: Vec<Row>, ts: u64) -> Result<()> {
         rows.sort_by(|a, b| a.key.cmp(&b.key).then(b.commit_ts.cmp(&a.commit_ts)));
         rows.dedup_by(|next, row| next.key == row.key && (self.side.is_tikv || next.commit_ts == row.commit_ts));
         let (mut batches, mut rest) = (Vec::new(), &rows[..]);
@@ -86,10 +86,13 @@ impl Writer<'_> {
         }
         let (mut rest, mut changed) = (Some(range.clone()), 0);
         while let Some(range) = rest {
-            let attempt = async |region: &Region, part: KeyRange| {
-                let is_inside = |row: &&Row| base::keys::contains(&part.start, &part.end, &row.key);
-                let rows: Vec<Row> = wanted.iter().filter(is_inside).cloned().collect();
-                let request = self.request(ts, &rows);
+            let left = &wanted[wanted.partition_point(|row| row.key < range.start)..];
+            let attempt = async |region: &Region, mut part: KeyRange| {
+                let inside = &left[..left.partition_point(|row| part.end.is_empty() || row.key < part.end)];
+                let (rows, later) =
+                    inside.split_at(batch_length(inside, b"", self.options.page_bytes).min(inside.len()));
+                part.end = later.first().map_or(part.end, |row| row.key.clone());
+                let request = self.request(ts, rows);
                 self.side
                     .call_leader((region, part), request, async |node, cx, request| node.replace(cx, request).await)
                     .await

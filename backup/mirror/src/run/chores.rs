@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use base::TimeStamp;
-use pd_client::{MirrorRecord, MirrorRole};
+use pd_client::{MirrorDoubt, MirrorRecord, MirrorRole};
 
 use super::claim::HEARTBEAT_INTERVAL;
 use super::session::Session;
 use crate::{Error, Result, Side, pd_state};
 
+/// How long the checkpoint stands still before the record says why.
+const STALL_TIME: Duration = Duration::from_secs(5);
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 /// Every node of a standby reads the record many times a second.
 const OBSTACLE_BYTES_MAX: usize = 500;
@@ -20,16 +22,30 @@ pub(super) fn shorten(mut text: String) -> String {
     text
 }
 
-/// Keeps the claim, and shows what holds the feeds up.
+/// Keeps the claim, and shows what holds the checkpoint up. `obstacle` has what holds the feeds up.
 pub(super) async fn beat(session: &Session<'_>, obstacle: &RefCell<Option<String>>) -> Result<!> {
     loop {
         executor::sleep(HEARTBEAT_INTERVAL).await;
-        let change = |record: MirrorRecord| MirrorRecord {
-            heartbeat: record.heartbeat.wrapping_add(1),
-            obstacle: obstacle.borrow().clone().map_or(record.obstacle.clone(), shorten),
-            ..record
+        let change = |record: MirrorRecord| {
+            // The failure of an earlier session says more than the step that it has failed in.
+            let slow = || session.slow_step(STALL_TIME).filter(|_| record.obstacle.is_empty());
+            let obstacle = obstacle.borrow().clone().or_else(slow).map_or(record.obstacle.clone(), shorten);
+            MirrorRecord { heartbeat: record.heartbeat.wrapping_add(1), obstacle, ..record }
         };
         session.update(change).await?;
+    }
+}
+
+/// Carries out the removals that the record lists, while the frontier moves on.
+pub(super) async fn remove(session: &Session<'_>) -> Result<!> {
+    loop {
+        let record = session.record();
+        if record.removals.is_empty() {
+            session.updated.notified().await;
+            continue;
+        }
+        session.doing("the standby has not finished the removal of a range", session.writer.remove(&record)).await?;
+        session.update(|record| MirrorRecord { removals: Vec::new(), ..record }).await?;
     }
 }
 
@@ -46,7 +62,7 @@ pub(super) async fn hold(side: &Side, record: &MirrorRecord, ts: u64, now: u64) 
 pub(super) async fn hold_gc(session: &Session<'_>) -> Result<!> {
     let (source, target, mut held) = (session.source, session.writer.side, (0, 0));
     loop {
-        let (now, record, primary) = (source.timestamp().await?, session.record(), session.primary.borrow().clone());
+        let (now, record) = (source.timestamp().await?, session.record());
         if record.checkpoint != held.0 {
             hold(source, &record, record.checkpoint, now).await?;
         }
@@ -54,29 +70,42 @@ pub(super) async fn hold_gc(session: &Session<'_>) -> Result<!> {
             target.hold_gc(own_position(target, &record), record.gc_hold_s).await?;
         }
         held = (record.checkpoint, own_position(target, &record));
-        let MirrorRecord { frontier, checkpoint, obstacle, .. } = &record;
-        let copy = |primary| MirrorRecord {
-            frontier: *frontier,
-            checkpoint: *checkpoint,
-            obstacle: obstacle.clone(),
-            is_peer_in_trial: false,
-            peer: target.as_peer(),
-            ..primary
-        };
-        // A switch needs the record for itself.
-        if primary.role == MirrorRole::Primary && copy(primary.clone()) != primary {
-            match source.update(&primary, copy).await {
-                Ok(_) | Err(Error::Superseded) => {}
-                Err(error) => return Err(error),
-            }
+        tell_primary(session).await?;
+        if !target.is_tikv {
+            session.loss.set(target.loss().await?);
         }
         executor::sleep(HOLD_INTERVAL).await;
     }
 }
 
-/// Returns the standby's own timestamp of its last published state.
+/// Gives the primary's record a copy of the progress.
+pub(super) async fn tell_primary(session: &Session<'_>) -> Result<()> {
+    let (record, primary) = (session.record(), session.primary.borrow().clone());
+    let brief = |doubt: &MirrorDoubt| MirrorDoubt { ranges: Vec::new(), pending: Vec::new(), ..doubt.clone() };
+    let copy = |primary| MirrorRecord {
+        frontier: record.frontier,
+        checkpoint: record.checkpoint,
+        obstacle: record.obstacle.clone(),
+        doubts: record.doubts.iter().map(brief).collect(),
+        foreign: record.foreign,
+        is_peer_in_trial: false,
+        peer: session.writer.side.as_peer(),
+        ..primary
+    };
+    // A switch needs the record for itself.
+    if primary.role != MirrorRole::Primary || copy(primary.clone()) == primary {
+        return Ok(());
+    }
+    match session.source.update(&primary, copy).await {
+        Ok(_) | Err(Error::Superseded) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the standby's own timestamp of its last published state. A TiKV also keeps the commits of other clients.
 fn own_position(target: &Side, record: &MirrorRecord) -> u64 {
-    if target.is_tikv { record.own_ts } else { record.position() }
+    let unexported = record.foreign.map_or(record.watched_until, |foreign| foreign.first - 1);
+    if target.is_tikv { record.own_ts.min(unexported) } else { record.position() }
 }
 
 /// Copies PD's state and the safe points. A failure is only reported, since the data does not depend on it.

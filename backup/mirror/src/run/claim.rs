@@ -33,6 +33,8 @@ pub(super) async fn claim(
     let change = |record: MirrorRecord| MirrorRecord {
         runner,
         peer: primary.as_peer(),
+        // Only progress ends an obstacle.
+        obstacle: record.obstacle.clone(),
         ..record.with_role(MirrorRole::Standby)
     };
     standby.update(&current, change).await.map(Some)

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use client::{Backoff, KeyRange};
 use pd_client::{MirrorRecord, StoredRange};
 
-use super::reconcile;
+use super::reconcile::Reconciler;
 use super::session::Session;
-use crate::rows::Query;
+use crate::rows::{Page, Query};
 use crate::side::Lanes;
 use crate::{Result, keys};
 
@@ -33,7 +33,7 @@ impl<'a> Copy<'a> {
     /// Copies some of `pending` as of `ts`, and returns the rest.
     pub(super) async fn step(&mut self, pending: &[StoredRange], is_first: bool, ts: u64) -> Result<Vec<StoredRange>> {
         let session = self.session;
-        let mut ranges = keys::cut(&pending.iter().map(keys::from_stored).collect::<Vec<_>>(), &session.parts());
+        let mut ranges = keys::cut(&keys::all_from_stored(pending), &session.parts());
         if !std::mem::replace(&mut self.has_begun, true) {
             self.begin(&ranges, is_first).await?;
         }
@@ -45,9 +45,9 @@ impl<'a> Copy<'a> {
         }
         let lanes =
             Lanes { count: session.options.concurrency, until: Some(executor::now() + session.options.copy_step) };
+        let reconciler = Reconciler::new(session, ts, false);
         let step = async |range: KeyRange| {
-            let covered =
-                if is_first { self.add_file(&range, ts).await? } else { reconcile::page(session, &range, ts).await?.0 };
+            let covered = if is_first { self.add_file(&range, ts).await? } else { reconciler.page(&range).await? };
             Ok(range.after(&covered))
         };
         let count = || {
@@ -58,7 +58,7 @@ impl<'a> Copy<'a> {
         if left.is_empty() {
             session.progress.note("the standby has all data, and is catching up");
         }
-        Ok(left.into_iter().map(keys::to_stored).collect())
+        Ok(keys::all_to_stored(left))
     }
 
     async fn begin(&self, ranges: &[KeyRange], is_first: bool) -> Result<()> {
@@ -117,6 +117,16 @@ impl<'a> Copy<'a> {
     /// Adds the first keys of a range to the standby, and returns them.
     async fn add_file(&self, range: &KeyRange, ts: u64) -> Result<KeyRange> {
         let Session { source, writer, options, rate, .. } = self.session;
+        if source.needs_raw_feed(range) {
+            let add = async |page: Page| {
+                rate.charge(page.bytes).await;
+                writer.add(&[page], ts).await
+            };
+            // TiKV ends a subscription that is not read for long, as during a rate limit's pause for a whole file.
+            let second = usize::try_from(options.bytes_per_second).ok().filter(|bytes| *bytes > 0);
+            let query = Query::rows(ts, options.file_bytes.min(second.unwrap_or(usize::MAX)));
+            return Box::pin(source.read_raw_region(range, query, add)).await;
+        }
         // Under a low rate limit, a whole file would keep the checkpoint waiting.
         let deadline = executor::now() + options.copy_step;
         let (part, mut pages, mut bytes) = (writer.side.first_part(range).await?, Vec::new(), 0);

@@ -5,6 +5,7 @@
 
 use client::KeyRange;
 
+use super::frontier::Lack;
 use crate::keys;
 
 /// A range delete of the primary.
@@ -19,13 +20,13 @@ pub(super) struct Delete {
 pub(super) struct Deletes {
     waiting: Vec<Delete>,
     count_max: usize,
-    /// The last delete that may have removed rows before they were read, or that is no longer listed.
-    pub(super) complete_from: u64,
+    /// The deletes that may have removed rows before they were read, or that are no longer listed, since the last checkpoint.
+    pub(super) lack: Lack,
 }
 
 impl Deletes {
     pub(super) fn new(count_max: usize) -> Deletes {
-        Deletes { waiting: Vec::new(), count_max, complete_from: 0 }
+        Deletes { waiting: Vec::new(), count_max, lack: Lack::default() }
     }
 
     pub(super) fn push(&mut self, delete: Delete) {
@@ -39,8 +40,8 @@ impl Deletes {
         let until = all.iter().map(|delete| delete.unknown_until.unwrap_or(delete.ts)).fold(0, u64::max);
         let ranges =
             keys::coarsen(&keys::union(all.into_iter().map(|delete| delete.range)), self.count_max.div_ceil(2));
+        self.lack.add(until, ranges.iter().cloned());
         self.waiting.extend(ranges.into_iter().map(|range| Delete { range, ts, unknown_until: Some(until) }));
-        self.complete_from = self.complete_from.max(until);
     }
 
     /// Returns whether a checkpoint at `ts` must reconcile a range.
@@ -80,9 +81,7 @@ mod tests {
                 for needed in &pushed[after as usize..checkpoint as usize] {
                     let covers = |delete: &Delete| match delete.unknown_until {
                         None => delete.ts == needed.ts,
-                        Some(_) => {
-                            delete.range.intersect(&needed.range).is_some() && deletes.complete_from >= needed.ts
-                        }
+                        Some(_) => delete.range.intersect(&needed.range).is_some() && deletes.lack.until >= needed.ts,
                     };
                     assert!(due.iter().any(covers), "{needed:?} is lost at {checkpoint}");
                 }

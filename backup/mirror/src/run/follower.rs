@@ -35,8 +35,12 @@ pub(super) struct Follower<'a> {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) fn new(session: &'a Session<'a>, obstacle: &'a RefCell<Option<String>>) -> Follower<'a> {
-        let checkpoint = session.record().checkpoint;
+    /// The feeds start after `checkpoint`.
+    pub(super) fn new(
+        session: &'a Session<'a>,
+        checkpoint: u64,
+        obstacle: &'a RefCell<Option<String>>,
+    ) -> Follower<'a> {
         let followed = session.parts().into_iter().filter(|part| Some(part) != session.polled().as_ref());
         Follower {
             session,
@@ -96,7 +100,8 @@ impl<'a> Follower<'a> {
             }
             let limit = self.limit.get();
             let later = changes.split_off(changes.partition_point(|change| !is_sorted || change.commit_ts <= limit));
-            Box::pin(self.apply(std::mem::replace(&mut changes, later))).await?;
+            let apply = self.apply(std::mem::replace(&mut changes, later));
+            self.session.doing("the standby has not finished a write", apply).await?;
             let reached = feed.resolved().min(limit);
             if written.replace(reached) < reached {
                 advanced_at = executor::now();
@@ -129,14 +134,17 @@ impl<'a> Follower<'a> {
             self.last_commit.set(self.last_commit.get().max(change.commit_ts));
             let Some(deleted) = change.range.take() else {
                 self.session.note_keyspace(&change.key);
+                if let Some(range) = self.session.ddl.observe(&change).await? {
+                    let ts = change.commit_ts;
+                    self.deletes.borrow_mut().push(Delete { range, ts, unknown_until: Some(ts) });
+                }
                 rows.push(row_of(change));
                 continue;
             };
-            if deleted.is_incomplete || deleted.is_unknown {
-                let deletes = &mut *self.deletes.borrow_mut();
-                deletes.complete_from = deletes.complete_from.max(change.commit_ts);
-            }
             let range = KeyRange { start: change.key, end: deleted.end };
+            if deleted.is_incomplete || deleted.is_unknown {
+                self.deletes.borrow_mut().lack.add(change.commit_ts, [range.clone()]);
+            }
             if writer.side.is_tikv && !deleted.is_unknown {
                 writer.write(std::mem::take(&mut rows)).await?;
                 writer.replace(&range, change.commit_ts, &[]).await?;

@@ -3,12 +3,15 @@
 mod chores;
 mod claim;
 mod copy;
+mod ddl;
 mod deletes;
+mod doubts;
 mod follower;
 mod frontier;
 mod publisher;
 mod reconcile;
 mod session;
+mod watcher;
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use backup::Progress;
 use client::Backoff;
 use pd_client::{MirrorRecord, MirrorRole};
 
-use crate::roles::{finish_rewinding, open};
+use crate::roles::{fence_former, finish_rewinding, open};
 use crate::{Command, Error, Options, Pair, Result, Side, State};
 pub(crate) use reconcile::RateLimit;
 use session::Session;
@@ -106,15 +109,22 @@ impl Runner<'_> {
         match pair.state {
             State::Absent | State::Foreign(_) => return Ok(Step::Stopped),
             State::Opening(side) => drop(open(of(1 - side), of(side)).await?),
+            // The primary may be back, so only an administrator can decide to go on.
+            State::Promoting(side) if of(side).1.next_role == MirrorRole::Primary => {
+                return Ok(Step::Waiting(pair.describe()));
+            }
             State::Rewinding(side) | State::Promoting(side) => {
-                Box::pin(finish_rewinding(of(side).0, of(side).1, Some(of(1 - side)), self.progress)).await?;
+                Box::pin(finish_rewinding(of(side), Some(of(1 - side)), false, self.progress)).await?;
             }
             State::Mirroring(primary) => return Box::pin(self.mirror(of(primary), of(1 - primary))).await,
             State::Trial(side) if !of(1 - side).1.is_peer_in_trial && of(1 - side).1.role == MirrorRole::Primary => {
                 let (primary, seen) = of(1 - side);
                 primary.update(seen, |record| MirrorRecord { is_peer_in_trial: true, ..record }).await?;
             }
-            State::Diverged(_) => {
+            State::Diverged(side) => {
+                if fence_former(of(side).0, of(side).1).await? {
+                    return Ok(Step::Done);
+                }
                 // Each cluster's health report shows its obstacle.
                 let obstacle = chores::shorten(pair.describe());
                 for (side, seen) in [of(0), of(1)].into_iter().filter(|(_, seen)| seen.obstacle != obstacle) {

@@ -2,26 +2,30 @@
 //!
 //! ```text
 //!  follower:  feeds ─▶ rows ─▶ standby                       "all rows up to R are written"
-//!  publisher: range deletes, gaps, a step of the copy ─▶ record: checkpoint, frontier
-//!  chores:    heartbeat, GC holds, the primary's copy of the frontier, PD's state
+//!  publisher: range deletes, gaps, a step of the copy or of a doubt ─▶ record: checkpoint, frontier
+//!  watcher:   a TiKV standby's feed ─▶ record: the commits of other clients
+//!  chores:    heartbeat, removals, GC holds, the primary's copy of the frontier, PD's state
 //! ```
 //!
 //! Any failure ends the session, and the next starts from the record.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use backup::Progress;
+use base::Instant;
 use client::KeyRange;
+use executor::Notify;
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use futures_util::lock::Mutex;
-use pd_client::{MirrorRecord, MirrorRole};
+use pd_client::{MirrorGap, MirrorRecord, MirrorRole};
 use proto::kvrpcpb::ApiVersion;
 
+use super::ddl::Ddl;
 use super::follower::Follower;
-use super::{RateLimit, chores, publisher};
+use super::{RateLimit, chores, doubts, publisher, watcher};
 use crate::rows::Writer;
 use crate::{Error, Options, Result, Side, keys, pd_state};
 
@@ -39,13 +43,22 @@ pub(super) struct Session<'a> {
     record: RefCell<MirrorRecord>,
     /// Orders this session's changes of that record.
     turn: Mutex<()>,
+    /// Follows each of them.
+    pub(super) updated: Notify,
+    pub(super) ddl: Ddl<'a>,
+    /// The revision of the mark that an unsafe recovery has left on the standby.
+    pub(super) loss: Cell<Option<i64>>,
+    /// By the order of their starts: when each running step began, and what to say of it.
+    steps: RefCell<BTreeMap<u64, (Instant, String)>>,
     /// The regions that the copy has finished, also since the last checkpoint.
     pub(super) copied_regions: Cell<u64>,
     /// Whether the last split of the polled keys has failed. Only the first failure in a row is reported.
-    pub(super) has_split_failed: Cell<bool>,
+    has_split_failed: Cell<bool>,
     /// The ids of the keyspaces that were copied, or that a row has had.
     keyspaces: RefCell<BTreeSet<u32>>,
     has_new_keyspace: Cell<bool>,
+    /// The last result of [`can_remove`](Self::can_remove), and its time.
+    can_remove: Cell<Option<(bool, Instant)>>,
 }
 
 impl<'a> Session<'a> {
@@ -65,9 +78,14 @@ impl<'a> Session<'a> {
             copied_regions: Cell::new(claimed.copied_regions.0),
             record: RefCell::new(claimed),
             turn: Mutex::default(),
+            updated: Notify::new(),
+            ddl: Ddl::new(source),
+            loss: Cell::new(None),
+            steps: RefCell::default(),
             has_split_failed: Cell::new(false),
             keyspaces: RefCell::default(),
             has_new_keyspace: Cell::new(false),
+            can_remove: Cell::new(None),
         }
     }
 
@@ -79,7 +97,52 @@ impl<'a> Session<'a> {
     pub(super) async fn update(&self, change: impl Fn(MirrorRecord) -> MirrorRecord) -> Result<()> {
         let _turn = self.turn.lock().await;
         self.record.replace(self.writer.side.update(&self.record(), change).await?);
+        self.updated.notify();
         Ok(())
+    }
+
+    /// Runs a step that the checkpoint waits for. `obstacle` describes it in case it takes long.
+    pub(super) async fn doing<T>(&self, obstacle: &str, step: impl Future<Output = T>) -> T {
+        let id = self.steps.borrow().last_key_value().map_or(0, |(id, _)| id + 1);
+        self.steps.borrow_mut().insert(id, (executor::now(), obstacle.into()));
+        let result = Box::pin(step).await;
+        self.steps.borrow_mut().remove(&id);
+        result
+    }
+
+    /// Describes the oldest running step, if it is older than `age`.
+    pub(super) fn slow_step(&self, age: Duration) -> Option<String> {
+        let steps = self.steps.borrow();
+        steps.values().next().filter(|(began, _)| executor::now().since(*began) > age).map(|(_, text)| text.clone())
+    }
+
+    /// Returns whether the standby can remove a range at once. A log backup needs a version for each key instead.
+    pub(super) async fn can_remove(&self) -> Result<bool> {
+        let target = self.writer.side;
+        if let Some(known) =
+            self.can_remove.get().filter(|(_, at)| executor::now().since(*at) < self.options.pd_interval)
+        {
+            return Ok(known.0);
+        }
+        let has_log =
+            target.retry("read the log backup task", async || Ok(target.pd.log_task().await?)).await?.is_some();
+        let can_remove = !has_log && !target.entry_limits().await?.contains(&0);
+        self.can_remove.set(Some((can_remove, executor::now())));
+        Ok(can_remove)
+    }
+
+    /// Tries to give the polled keys regions of their own.
+    pub(super) async fn isolate_polled(&self) {
+        let failure = Box::pin(self.source.isolate_r_keys()).await.err();
+        if !self.has_split_failed.replace(failure.is_some())
+            && let Some(failure) = failure
+        {
+            self.progress.note(&format!(
+                "warning: cannot split {} at the keys `r` and `s`: {failure}; retrying. Until then, writes of keys that \
+                 start with `r` can stall the mirror",
+                self.source
+            ));
+        }
     }
 
     /// Returns all keys, in ranges that suit both clusters.
@@ -123,15 +186,40 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
+    /// Reads the primary's record and its gaps.
+    ///
+    /// # Errors
+    /// Also [`Error::Refused`] if the primary has gone back in time, so that the standby may have the only copy of commits.
+    pub(super) async fn read_primary(&self) -> Result<(MirrorRecord, Vec<MirrorGap>)> {
+        let (source, target, known) = (self.source, self.writer.side, self.record.borrow().peer_revision);
+        let (record, gaps) =
+            source.retry("read the gaps", async || Ok(source.pd.mirror_record_and_gaps().await?)).await?;
+        let record = record.unwrap_or_default();
+        self.observe(record.clone())?;
+        // A rebuilt PD has other revisions, but its nodes have kept their data.
+        let is_rebuilt = known < i64::MAX && gaps.iter().any(|gap| gap.is_named(MirrorGap::LOST_RECORD));
+        if record.revision < known && !is_rebuilt {
+            self.update(|record| MirrorRecord { peer_revision: i64::MAX, ..record }).await?;
+            return Err(Error::Refused(format!(
+                "{source} has gone back in time, as after a restore of its disks; keep the standby's newer data with `basalt \
+                 mirror promote --force --to {target}`, or give it up with `basalt mirror rewind --discard --from {source} \
+                 --to {target}`"
+            )));
+        }
+        Ok((record, gaps))
+    }
+
     pub(super) async fn run(&self) -> Result<!> {
         let obstacle = RefCell::default();
         let work = async {
-            Box::pin(self.prepare()).await?;
+            let checkpoint = Box::pin(self.prepare()).await?;
             self.progress.note(&format!("mirroring {} to {}", self.source, self.writer.side));
-            let follower = Follower::new(self, &obstacle);
+            let follower = Follower::new(self, checkpoint, &obstacle);
             let tasks = [
                 follower.run().boxed_local(),
                 publisher::run(self, &follower).boxed_local(),
+                watcher::run(self).boxed_local(),
+                chores::remove(self).boxed_local(),
                 chores::hold_gc(self).boxed_local(),
                 chores::copy_pd_state(self).boxed_local(),
             ];
@@ -140,8 +228,9 @@ impl<'a> Session<'a> {
         select_all([work.boxed_local(), chores::beat(self, &obstacle).boxed_local()]).await.0
     }
 
-    async fn prepare(&self) -> Result<()> {
-        let (source, target, primary) = (self.source, self.writer.side, self.primary.borrow().clone());
+    /// Returns the timestamp after which the feeds start.
+    async fn prepare(&self) -> Result<u64> {
+        let (source, target, (primary, _)) = (self.source, self.writer.side, self.read_primary().await?);
         target.announce(&self.record()).await?;
         target
             .retry("remove old gaps", async || Ok(target.pd.clear_mirror_gaps(self.writer.generation).await?))
@@ -152,7 +241,28 @@ impl<'a> Session<'a> {
             self.observe(source.update(&primary, |record| MirrorRecord { awaits_stores: false, ..record }).await?)?;
         }
         self.copy_keyspaces(true).await?;
-        self.check_gc().await
+        self.check_gc().await?;
+        if source.is_tikv {
+            Box::pin(self.list_jobs()).await?;
+        }
+        match self.record() {
+            MirrorRecord { replay_from: 0, checkpoint, .. } => Ok(checkpoint),
+            MirrorRecord { replay_from, checkpoint, .. } => {
+                let collected = source.safe_points().await?.highest().max(target.safe_points().await?.highest());
+                Ok(replay_from.max(collected).max(primary.readable_from).min(checkpoint))
+            }
+        }
+    }
+
+    /// Records the DDL jobs that were running at the checkpoint. The feeds tell of all later changes.
+    async fn list_jobs(&self) -> Result<()> {
+        let (ts, keyspaces) = (self.record().checkpoint, self.keyspaces.borrow().iter().copied().collect());
+        let jobs = self.ddl.running_at(keyspaces, ts.min(self.source.timestamp().await?)).await?;
+        let change = |mut record: MirrorRecord| {
+            doubts::set_running(&mut record.doubts, jobs.clone());
+            MirrorRecord { follows_ddl: true, ..record }
+        };
+        self.update(change).await
     }
 
     /// Starts over from the present if the copy has yet to begin, GC has removed what the feeds need, or the standby has

@@ -1,6 +1,7 @@
 //! One cluster of a mirror.
 
 mod gc;
+mod probe;
 mod record;
 mod regions;
 
@@ -9,21 +10,20 @@ use std::time::Duration;
 
 use backup::Cluster;
 use base::Instant;
-use client::{Attempt, Client, Timeouts};
+use client::{Attempt, Client, PageLimit, Timeouts};
 use net::ChannelConfig;
 use pd_client::{MirrorPeer, PdClient, tikv_stores};
 use proto::kvrpcpb::ApiVersion;
 use proto::rpc::CallContext;
 
 use crate::{Error, Result};
+pub(crate) use probe::OWN_SOURCE;
 pub(crate) use record::PROMOTION_GAP;
 pub(crate) use regions::Lanes;
 use regions::RegionCache;
 
 /// The time limit of a request, none of which reads more than some megabytes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The keys of the first scan of a TiKV, whose values may be large.
-const FIRST_SCAN_KEYS: u32 = 32;
 
 /// A connection to a cluster, bound to one core. It is displayed as the addresses of its PD.
 #[derive(derive_more::Deref, derive_more::Display)]
@@ -35,8 +35,8 @@ pub struct Side {
     pub is_tikv: bool,
     endpoints: String,
     regions: RegionCache,
-    /// The number of keys that last filled a page, for TiKV's scans.
-    pub(crate) scan_keys: Cell<u32>,
+    /// For TiKV's scans.
+    pub(crate) scan_limit: PageLimit,
     /// When a file last took longer than a call may. It outlasts a session.
     pub(crate) slow_ingest_at: Cell<Option<Instant>>,
 }
@@ -77,7 +77,7 @@ impl Side {
             cluster: client.into(),
             endpoints: endpoints.join(","),
             regions: RegionCache::default(),
-            scan_keys: Cell::new(FIRST_SCAN_KEYS),
+            scan_limit: PageLimit::default(),
             slow_ingest_at: Cell::new(None),
         })
     }
@@ -119,6 +119,29 @@ impl Side {
         let get = async || self.call_pd("GET", "/pd/api/v1/status", &serde_json::Value::Null).await;
         Ok(self.retry("read PD's status", get).await?["basalt_supported_level"].as_u64()
             >= Some(proto::Level::V0_4.0.into()))
+    }
+
+    /// Returns the revision of the mark that an unsafe recovery has left, if there is one.
+    pub(crate) async fn loss(&self) -> Result<Option<i64>> {
+        self.retry("look for an unsafe recovery", async || Ok(self.pd.mirror_loss().await?)).await
+    }
+
+    pub(crate) async fn remove_loss(&self, revision: i64) -> Result<()> {
+        self.retry("remove the mark of a recovery", async || Ok(self.pd.remove_mirror_loss(revision).await?)).await
+    }
+
+    /// Refuses a cluster with raw keys of API V1, which no mirror can follow.
+    pub(crate) async fn check_no_raw_v1_keys(&self) -> Result<()> {
+        let has_any = match self.api {
+            ApiVersion::V1 => self.has_raw_v1_keys().await.map_err(|error| self.error(error))?,
+            api => api == ApiVersion::V1ttl,
+        };
+        if has_any {
+            return Err(Error::Refused(format!(
+                "{self} has raw keys of API V1, which have no change feed; stop their writers, and use `basalt mirror copy`"
+            )));
+        }
+        Ok(())
     }
 
     /// Refuses a change that would leave the cluster's log backup without some of its versions.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use client::{Attempt, Backoff, Failure, KeyRange};
 use futures_util::future::join_all;
-use pd_client::{MirrorGap, MirrorRecord};
-use proto::basalt::{MirrorClient, MirrorRequest};
+use pd_client::{MirrorGap, MirrorRecord, tikv_stores};
+use proto::basalt::{MirrorClient, MirrorRequest, MirrorResponse};
 use proto::kvrpcpb::Context;
 
 use super::Side;
@@ -28,7 +28,7 @@ impl Side {
     /// Returns the user keys that a promotion could not take back to its frontier, until the former primary has followed.
     pub(crate) async fn changed_at_promotion(&self) -> Result<Vec<KeyRange>> {
         let (_, gaps) = self.retry("read the gaps", async || Ok(self.pd.mirror_record_and_gaps().await?)).await?;
-        let is_of_promotion = |gap: &&MirrorGap| String::from_utf8_lossy(&gap.key).contains(PROMOTION_GAP);
+        let is_of_promotion = |gap: &&MirrorGap| gap.is_named(PROMOTION_GAP);
         Ok(keys::union(gaps.iter().filter(is_of_promotion).filter_map(keys::of_gap)))
     }
 
@@ -73,7 +73,7 @@ impl Side {
         let mut max_ts = 0;
         for (store, outcome) in self.reload_all(record, limit).await? {
             match outcome {
-                Ok(ts) => max_ts = max_ts.max(ts),
+                Ok(response) => max_ts = max_ts.max(response.max_ts),
                 Err(cause) if record.awaits_stores => {
                     return Err(self.error(format!(
                         "store {store} has not confirmed the cluster's role, and so may accept writes: {cause}; start it or \
@@ -91,7 +91,7 @@ impl Side {
         &self,
         record: &MirrorRecord,
         limit: Duration,
-    ) -> Result<Vec<(u64, Result<u64, String>)>> {
+    ) -> Result<Vec<(u64, Result<MirrorResponse, String>)>> {
         let mut stores = if self.is_tikv { Vec::new() } else { self.data_stores().await? };
         stores.retain(|store| !(record.awaits_stores && record.stopped_stores.contains(store)));
         let confirm = async |store| {
@@ -99,7 +99,7 @@ impl Side {
             let attempts = async {
                 loop {
                     match self.reload(store, record.generation).await {
-                        Ok(ts) => return ts,
+                        Ok(response) => return response,
                         Err(Failure::Transient(why) | Failure::Unknown(why) | Failure::Permanent(why)) => {
                             cause.replace(why)
                         }
@@ -114,11 +114,31 @@ impl Side {
         Ok(join_all(stores.into_iter().map(confirm)).await)
     }
 
-    async fn reload(&self, store: u64, generation: u64) -> Attempt<u64> {
+    /// Returns the `raft-entry-max-size` of each Basalt node that responds; 0 for one of release 0.4.0.
+    pub(crate) async fn entry_limits(&self) -> Result<Vec<u64>> {
+        let responses = self.reload_all(&MirrorRecord::default(), LEASE).await?;
+        Ok(responses.into_iter().filter_map(|(_, response)| Some(response.ok()?.entry_bytes_max)).collect())
+    }
+
+    /// Returns the highest `raft-entry-max-size` that a store reports.
+    pub(crate) async fn entry_bytes_max(&self) -> Result<Option<u64>> {
+        let mut limits = self.entry_limits().await?;
+        let stores = self.retry("list the stores", async || Ok(self.pd.stores().await?)).await?;
+        let of_tikv = async |store| {
+            let size = tikv_stores::entry_size_limit(store, self.config.tls.as_ref()).await.ok()?;
+            parse_size::Config::new().with_binary().parse_size(size).ok()
+        };
+        limits.extend(
+            join_all(stores.iter().filter(|store| tikv_stores::is_tikv(store)).map(of_tikv)).await.iter().flatten(),
+        );
+        Ok(limits.into_iter().max().filter(|bytes| *bytes > 0))
+    }
+
+    async fn reload(&self, store: u64, generation: u64) -> Attempt<MirrorResponse> {
         let context = Some(Context { cluster_id: self.pd.cluster_id(), ..Default::default() });
         let node = MirrorClient::new(self.channel(store).await?);
         let response = node.reload(self.call_context(), &MirrorRequest { context, ..Default::default() }).await?;
         let is_current = response.generation >= generation;
-        if is_current { Ok(response.max_ts) } else { Err(Failure::Transient("it has read an older record".into())) }
+        if is_current { Ok(response) } else { Err(Failure::Transient("it has read an older record".into())) }
     }
 }

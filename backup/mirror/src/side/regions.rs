@@ -7,7 +7,7 @@ use std::rc::Rc;
 use base::Instant;
 use base::codec::memcomparable;
 use bytes::Bytes;
-use client::{Attempt, Failure, KeyRange, Region};
+use client::{Attempt, Extent, Failure, KeyRange, LockPolicy, Region};
 use futures_util::{TryStreamExt as _, stream};
 use proto::basalt::{MirrorClient, MirrorRequest, MirrorResponse};
 use proto::kvrpcpb::{self as kv, Context};
@@ -87,6 +87,24 @@ impl Side {
         self.on_first_region("find a region", range, async |_, part| Ok(part)).await
     }
 
+    /// Tries to give the keys that start with `r` regions of their own. On a TiKV under API V1, their writes may end the
+    /// subscriptions to the rest of a region.
+    pub(crate) async fn isolate_r_keys(&self) -> Result<(), String> {
+        let (KeyRange { start, end }, mut bounds) = (crate::keys::r_keys().encode(), Vec::new());
+        for stored in [start, end] {
+            // The cache may not know yet that PD has merged the regions again.
+            let is_missing = self.locate(&stored).await.is_ok_and(|region| region.range.start != stored);
+            bounds.extend(is_missing.then_some(stored));
+        }
+        if bounds.is_empty() {
+            return Ok(());
+        }
+        match self.pd.split_regions(bounds).await.map_err(|error| error.to_string())? {
+            100.. => Ok(()),
+            _ => Err("PD has not finished the split".into()),
+        }
+    }
+
     /// Sends a call of `basalt.Mirror` about `part` to the region's leader, once. Returns the keys that it has covered too.
     pub(crate) async fn call_leader(
         &self,
@@ -102,6 +120,26 @@ impl Side {
         // A slice would keep the whole response in memory.
         let end = response.next_key.as_ref().map_or(part.end, |key| Bytes::copy_from_slice(key));
         Ok((response, KeyRange { start: part.start, end }))
+    }
+
+    /// Resolves the locks among the errors of a response. Returns `None` if it has no errors, and otherwise the pushed
+    /// transactions.
+    pub(crate) async fn clear_obstacles(
+        &self,
+        errors: impl Iterator<Item = &kv::KeyError>,
+        policy: LockPolicy,
+    ) -> Attempt<Option<Vec<u64>>> {
+        let lock_of = |error: &kv::KeyError| match &error.locked {
+            Some(lock) => Ok(kv::LockInfo::clone(lock)),
+            None if error.conflict.is_some() => Err(Failure::Transient("another writer has changed a key".into())),
+            None => Err(Failure::Unknown(client::describe_key_error(error))),
+        };
+        let locks = errors.map(lock_of).collect::<Attempt<Vec<_>>>()?;
+        if locks.is_empty() {
+            return Ok(None);
+        }
+        let resolution = Box::pin(self.resolve_locks(&locks, policy, Extent::Keys)).await;
+        Ok(Some(resolution.map_err(|error| Failure::Unknown(error.to_string()))?.pushed))
     }
 
     /// Runs `step` until it has covered the ordered `ranges`, for several regions at a time. It takes what is left of a

@@ -30,6 +30,14 @@ pub struct MirrorGap {
 }
 
 impl MirrorGap {
+    /// The name of the gap that stands for those which a rebuilt PD has lost.
+    pub const LOST_RECORD: &str = "lost-record";
+
+    /// Returns whether its name starts with `prefix`.
+    pub fn is_named(&self, prefix: &str) -> bool {
+        self.key.starts_with(&key_of(prefix))
+    }
+
     /// A gap that is unreadable covers all keys.
     pub(super) fn decode(pair: &KeyValue) -> Option<MirrorGap> {
         let gap =

@@ -2,6 +2,7 @@
 //! of *gaps*. See docs/internals/mirror.md and docs/reference/formats.md.
 
 mod gaps;
+mod lacks;
 mod record;
 
 use bytes::Bytes;
@@ -9,7 +10,10 @@ use proto::rpc::{Code, Status};
 
 use crate::{PdClient, PdClientError};
 pub use gaps::MirrorGap;
+pub use lacks::{ForeignCommits, MirrorDoubt, MirrorHole};
 pub use record::{MirrorPeer, MirrorRecord, MirrorRole, StoredRange};
+
+const LOSS_KEY: &str = "/basalt/mirror/loss";
 
 impl PdClient {
     /// Returns the record, if the cluster was ever mirrored. Like a poll, it starts no search for PD's leader.
@@ -38,6 +42,23 @@ impl PdClient {
         let key = Bytes::from(MirrorRecord::KEY);
         let put = crate::etcd::change(&key, Some(record.encode()));
         self.etcd_txn_revision(vec![crate::etcd::is_unchanged(&key, record.revision)], vec![put]).await
+    }
+
+    /// Records that the cluster may have lost data of its own. The mirror restores it once the cluster is a standby.
+    /// The call is not retried.
+    pub async fn put_mirror_loss(&self) -> Result<(), PdClientError> {
+        let put = crate::etcd::change(&LOSS_KEY.into(), Some("{}".into()));
+        self.etcd_txn(Vec::new(), vec![put]).await.map(drop)
+    }
+
+    /// Returns the revision of that mark, if there is one. The call is not retried.
+    pub async fn mirror_loss(&self) -> Result<Option<i64>, PdClientError> {
+        Ok(self.etcd_get(&LOSS_KEY.into()).await?.map(|pair| pair.mod_revision))
+    }
+
+    /// Removes the mark, unless it was set again after `revision`. The call is not retried.
+    pub async fn remove_mirror_loss(&self, revision: i64) -> Result<(), PdClientError> {
+        self.etcd_swap(&LOSS_KEY.into(), revision, None).await.map(drop)
     }
 
     /// Ends a switch that has not finished in time, unless the record has changed.

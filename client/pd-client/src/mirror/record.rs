@@ -6,6 +6,8 @@ use base::TimeStamp;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::{ForeignCommits, MirrorDoubt, MirrorHole};
+
 const FORMAT: u32 = 1;
 
 /// What a cluster is in its mirror.
@@ -113,8 +115,28 @@ pub struct MirrorRecord {
     pub complete_from: u64,
     /// Reads below this timestamp are refused.
     pub readable_from: u64,
-    /// The open intervals that the frontier has jumped over, in order. A read within one gets the data of its start.
+    /// The open intervals that the frontier has jumped over, in order. One without a hole of its own lacks all keys.
     pub skipped: Vec<(u64, u64)>,
+    /// The keys and periods whose history is missing.
+    pub holes: Vec<MirrorHole>,
+    /// The user keys whose versions below `removals_ts` have yet to be removed, in order. Reads of them wait.
+    pub removals: Vec<StoredRange>,
+    /// The checkpoint of those removals.
+    pub removals_ts: u64,
+    /// The keys that may differ at the frontier. A primary has a recent copy of them, without their ranges.
+    pub doubts: Vec<MirrorDoubt>,
+    /// Whether the primary runs TiKV, and `run` follows its DDL jobs.
+    pub follows_ddl: bool,
+    /// For a standby that runs TiKV: its own timestamp up to which its commits were examined.
+    pub watched_until: u64,
+    /// What that has found, until it is exported or discarded. A primary has a recent copy of it.
+    pub foreign: Option<ForeignCommits>,
+    /// The last revision of the primary's record; [`i64::MAX`] once that has gone back, as in a copy of its disks.
+    pub peer_revision: i64,
+    /// For a former primary: the feeds start here once, since it may be a copy of its disks that lacks later commits.
+    pub replay_from: u64,
+    /// For a former primary: it has kept the commits of its own clients up to this timestamp.
+    pub closed_at: u64,
     /// For a standby that runs TiKV: its own timestamp at which it had the state of the frontier.
     pub own_ts: u64,
     /// The highest commit timestamp among the mirrored rows.
@@ -135,8 +157,10 @@ pub struct MirrorRecord {
     pub copied_regions: (u64, u64),
     /// The frontier at the start of the last full comparison, if that found no difference.
     pub verified_at: u64,
-    /// TiDB's schema version at that time.
-    pub verified_schema: String,
+    /// For a comparison with TiKV: a hash of its stores' start times. A restart ends the suspension of imports.
+    pub verified_stores: u64,
+    /// How long that comparison has taken, in milliseconds.
+    pub verified_ms: u64,
     /// The Unix time in seconds up to which a TiKV source refuses imports since that comparison.
     pub verified_until_s: u64,
     /// Why the mirror does not advance, if that is known.
@@ -192,6 +216,11 @@ impl MirrorRecord {
     /// Returns whether the cluster is a primary, fenced or not.
     pub fn is_primary(&self) -> bool {
         matches!(self.role, MirrorRole::Primary | MirrorRole::Fenced)
+    }
+
+    /// Returns the timestamp up to which no key is in doubt; 0 if there is none.
+    pub fn complete_at(&self) -> u64 {
+        self.doubts.iter().map(|doubt| doubt.since).fold(self.frontier, u64::min)
     }
 
     /// Returns the frontier, or the checkpoint before there is one.

@@ -4,11 +4,12 @@ use base::TokenBucket;
 use engine::rocks::BackupCompression;
 use external_storage::{Cipher, Storage};
 use mvcc::Cf;
-use mvcc::backup::{RawSelection, Selection, TxnSelection};
+use mvcc::backup::{RAW_ONLY_KEY, RawSelection, Selection, TxnSelection};
 use mvcc::raw::{RawMode, RawReader};
 use mvcc::txn::TimeStamp;
 use proto::backup::{BackupMode, BackupRequest, ClusterIdError, CompressionType, SortedSubRanges};
 use proto::kvrpcpb::{ApiVersion, Context, KeyRange, RequestOrigin};
+use proto::rpc::CallContext;
 use shard::{NodeShared, RegionError};
 
 use super::error::BackupError;
@@ -20,6 +21,8 @@ pub(super) struct Job {
     /// Ranges of user keys.
     pub(super) ranges: Vec<KeyRange>,
     pub(super) selection: Selection,
+    /// Whether a raw backup leaves out the entries of transactions. br does not ask for that.
+    pub(super) is_raw_only: bool,
     /// The fields that apply to the reads of all regions.
     pub(super) context: Context,
     /// The request's `start_version` and `end_version`, which each file records.
@@ -36,7 +39,11 @@ pub(super) struct Job {
 
 impl Job {
     /// Validates `request`, and opens its storage.
-    pub(super) async fn new(service: &TikvService, request: BackupRequest) -> Result<Job, BackupError> {
+    pub(super) async fn new(
+        service: &TikvService,
+        call: &CallContext,
+        request: BackupRequest,
+    ) -> Result<Job, BackupError> {
         let (node, ranges) = (&service.host.node, ranges(&request)?);
         if request.cluster_id != 0 && request.cluster_id != node.cluster.0 {
             let ids = ClusterIdError { current: node.cluster.0, request: request.cluster_id };
@@ -54,6 +61,7 @@ impl Job {
         Ok(Job {
             ranges,
             selection,
+            is_raw_only: call.metadata.get(RAW_ONLY_KEY).is_some(),
             context: Context { resolved_locks, replica_read: request.replica_read, ..Default::default() },
             versions: (request.start_version, request.end_version),
             api_version: request.dst_api_version,

@@ -7,6 +7,7 @@
 //! The connection's core only coordinates. Dropping the handler, as a cancelled call does, stops all of its work.
 
 mod error;
+mod history;
 mod job;
 mod piece;
 mod range;
@@ -89,7 +90,7 @@ impl Endpoint {
         request: BackupRequest,
         responses: &Outbound<BackupResponse>,
     ) -> Result<(), BackupError> {
-        let job = Job::new(&self.service, request).await?;
+        let job = Job::new(&self.service, context, request).await?;
         let reported_at =
             Cell::new(context.metadata.get(external_storage::BACKUP_PROGRESS_KEY).map(|_| executor::now()));
         let call = Call { service: &self.service, workers: &self.workers, job, responses, reported_at };

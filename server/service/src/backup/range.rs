@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use base::TimeStamp;
 use proto::backup::BackupResponse;
 use proto::kvrpcpb::KeyRange;
 
@@ -46,11 +45,8 @@ pub(super) async fn copy(call: &Call<'_>, part: Part) -> Result<(), BackupError>
 
 async fn copy_pieces(call: &Call<'_>, part: &Part) -> Result<(), BackupError> {
     let Some((plan, read, mut range)) = regions::snapshot(call.service, &call.job, part).await? else { return Ok(()) };
-    if let since @ 1.. = call.job.versions.0 {
-        let gate = &call.service.host.node.resources.mirror;
-        gate.check_changes_after(TimeStamp(since)).map_err(|why| BackupError::Failed(why + "; make a full backup"))?;
-    }
-    let mut scanner = Scanner::open(&call.job, plan, &read, &range, call.workers.piece_bytes()).await?;
+    let selection = Box::pin(super::history::check(call, (&plan, &read), &range)).await?;
+    let mut scanner = Scanner::open((&call.job, selection), plan, &read, &range, call.workers.piece_bytes()).await?;
     let mut upload = PieceUpload::new(call, &read.region, range.clone());
     let limit = call.service.background_limit(&call.job.context);
     let mut batch;

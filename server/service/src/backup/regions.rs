@@ -114,6 +114,7 @@ async fn read_index(
         let ask = async move |shard: Rc<Shard>| Ok(request_read_index(&shard, leader, &context, ts, ranges).await);
         return Ok(on_shard(&service.host, id, RegionError::Closing, ask).await??);
     }
+    let context = Context { request_source: proto::command::DIRECT_SOURCE.into(), ..context };
     let request = rpc::encode(&kv::ReadIndexRequest { context: Some(context), start_ts: ts.0, ranges });
     let call = service.call(command::READ_INDEX, request, executor::now(), None, shard::Origin::default());
     let response = call.await.and_then(rpc::decode);

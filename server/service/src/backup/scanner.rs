@@ -53,21 +53,24 @@ impl Scanner {
     /// Opens the cursors over `range`, and checks that GC has removed no version that they need. The plan ends here,
     /// because no later change of the range reaches an open cursor.
     pub(super) async fn open(
-        job: &Job,
+        (job, selection): (&Job, Selection),
         plan: RangePlan,
         read: &RegionRead,
         range: &KeyRange,
         piece_bytes_max: u64,
     ) -> Result<Box<Scanner>, BackupError> {
-        let (selection, piece) = (job.selection, Piece::new(job.compression));
+        let (requested, piece) = (job.selection, Piece::new(job.compression));
         let bound = |key: &Bytes| if key.is_empty() { Vec::new() } else { selection.key_format().prefix(key) };
         let (lower, upper) = (bound(&range.start_key), bound(&range.end_key));
-        let (view, garbage) = (region_view(read, Tier::Disk).fill_cache(false), read.garbage.clone());
+        let (is_txn, is_raw_only) = (matches!(selection, Selection::Txn(_)), job.is_raw_only);
+        let view = region_view(read, Tier::Disk).fill_cache(false).skip_raw_keys(is_txn);
+        let garbage = read.garbage.clone();
         let options = ReadOptions::from_context(&job.context, job.versions.1);
         let open = move || {
             let scan = BackupScan::new(view.clone(), (&lower, &upper), selection)?;
+            let scan = if is_raw_only { scan.without_transactions() } else { scan };
             let mut locks = None;
-            if let Selection::Txn(txn) = selection {
+            if let Selection::Txn(txn) = requested {
                 locks = Some(LockCheck::new(&view, (&lower, &upper), options)?);
                 // Open cursors keep their files, so later compactions cannot affect them.
                 check_horizon(txn, garbage.horizons().max_in_range(&lower, &upper).read_ts)?;

@@ -113,6 +113,7 @@ impl Resolver {
             _ => concurrency.clock.fetch(host, PD_TIMEOUT).await.ok()?,
         };
         concurrency.update_max_ts(fresh);
+        self.service.late_commits.record_copy(fresh);
         Some(fresh)
     }
 

@@ -137,23 +137,20 @@ impl<'a> Subscription<'a> {
     /// Sends the range deletes that lie between the checkpoint and the snapshot.
     async fn scan_range_deletes(&mut self, plan: &RangePlan, view: &RegionView) -> Result<(), FeedError> {
         let (mut position, intact_until) = (self.checkpoint.0, Some(self.checkpoint.0));
-        let (Selection { start, end, is_log, extras, .. }, node) =
-            (self.feed.selection.clone(), &self.endpoint.service.host.node);
-        if extras.imports && !is_log && node.resources.destroyed_ranges.has_any_after(&start, &end, self.checkpoint.0) {
-            let rows = vec![RangeDelete { start, end, ts: position + 1, intact_until, is_unknown: false }.to_row()];
-            self.send(Ok(Output::new(&*self.feed.subscriber, Rows { rows, ..Rows::default() })))?;
-        }
         loop {
             self.wait_for_room().await?;
-            let (snapshot, Selection { start, end, .. }) = (view.snapshot().clone(), &self.feed.selection);
+            let (snapshot, selection) = (view.snapshot().clone(), &self.feed.selection);
             let page = plan
                 .run(move || shard::range_deletes_after(&snapshot, position))
                 .await
                 .map_err(RegionError::from)??;
             let Some(last) = page.last() else { return Ok(()) };
             position = last.ts;
-            let parts = page.iter().filter_map(|delete| delete.within(start, end));
-            let rows = parts.map(|part| RangeDelete { intact_until, ..part }.to_row()).collect();
+            let parts = page.iter().filter_map(|delete| delete.within(&selection.start, &selection.end));
+            let row = |part: RangeDelete| {
+                RangeDelete { intact_until, is_unknown: part.is_unknown && !part.is_destruction, ..part }.to_row()
+            };
+            let rows = parts.filter(|part| selection.takes(part)).map(row).collect();
             self.send(Ok(Output::new(&*self.feed.subscriber, Rows { rows, ..Rows::default() })))?;
         }
     }
@@ -397,13 +394,13 @@ fn open(endpoint: &CdcEndpoint, registration: &Registration) -> Result<(Rc<Feed>
     if !keys::contains(&selection.start, &selection.end, &selection.start) {
         return Err(FeedError::Refused(format!("the range has no key of region {}", region.id)));
     }
-    let plan = RangePlan::for_backup(&shard, subscriber.region()).map_err(RegionError::from)?;
     let inbox = Rc::<Inbox>::default();
     let (queue, quota) = (inbox.clone(), subscriber.budget().quota.clone());
     let range = match shard.ctx.config.poses_as_tikv {
         true => (region.start_key.clone(), region.end_key.clone()),
         false => (selection.start.clone(), selection.end.clone()),
     };
+    let plan = RangePlan::for_feed(&shard, subscriber.region(), range.clone()).map_err(RegionError::from)?;
     let tap = Tap::open(&shard, &context, range, move |write| queue.push(write, &quota))?;
     let (resolved, (bound, idle_limit, is_confirming)) = (registration.checkpoint.into(), Default::default());
     Ok((Rc::new(Feed { subscriber, selection, tap, inbox, resolved, bound, idle_limit, is_confirming }), plan))

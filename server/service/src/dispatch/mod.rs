@@ -48,7 +48,7 @@ impl TikvService {
         let destroy = Box::pin(async {
             // A restore must notice a destruction that follows its start, so this comes after the waits for the log.
             // A destruction frees space, so it also runs without PD.
-            let ts = self.concurrency.clock.fetch(&self.host, SHORT_PD_TIMEOUT).await.ok().map(|ts| ts.0);
+            let ts = async { self.concurrency.clock.fetch(&self.host, SHORT_PD_TIMEOUT).await.ok().map(|ts| ts.0) };
             shard::admin::destroy_on_node(&self.host, start, end, ts).await
         });
         shard::import::unlogged(&self.host, range, destroy, |_| true).await.map_err(|error| error.to_string())

@@ -140,7 +140,7 @@ async fn write_part(importer: &Importer, context: &Context, mut part: Box<Part>)
         (changes, part) =
             executor::blocking(Class::Background, move || part.step().map(|changes| (changes, part))).await?;
         if !changes.is_empty() {
-            Box::pin(write_versions(&importer.host, context.clone(), changes)).await?;
+            Box::pin(write_versions(&importer.host, context.clone(), changes, importer.now())).await?;
         }
     }
     Ok(())
@@ -219,6 +219,6 @@ pub(super) async fn write_rows(importer: &Importer, request: WriteRowsRequest) -
     let (context, changes) = executor::blocking(Class::Background, convert).await?;
     importer.check_cluster(&context)?;
     let _permit = importer.admit_write()?;
-    let error = Box::pin(write_versions(&importer.host, context, changes)).await.err().map(retryable);
+    let error = Box::pin(write_versions(&importer.host, context, changes, importer.now())).await.err().map(retryable);
     Ok(pb::IngestResponse { error })
 }

@@ -95,6 +95,11 @@ impl Importer {
         })
     }
 
+    /// Returns the timestamp for the record of an import. Without PD it is too high, which only enlarges a backup.
+    async fn now(&self) -> u64 {
+        self.clock.fetch_or_exceed(&self.host).await.0
+    }
+
     /// Checks the cluster's role in a mirror. Importers give up after this status.
     fn admit_write(&self) -> Result<WritePermit, Status> {
         self.host.admit_write(WriteIntent::New).map_err(Status::invalid_argument)
@@ -124,7 +129,11 @@ impl Importer {
             check_store(self.host.node.store, &context)?;
             self.check_admission()?;
             ssts.iter().try_for_each(|sst| stage::check_api_version(self.host.node.api, sst))?;
-            if ssts.is_empty() { Ok(()) } else { shard::import::ingest(&self.host, context, ssts).await }
+            if ssts.is_empty() {
+                Ok(())
+            } else {
+                shard::import::ingest(&self.host, context, ssts, Some(self.now())).await
+            }
         };
         let Err(error) = ingested.await else { return Ok(pb::IngestResponse::default()) };
         let message = error.to_string();

@@ -148,8 +148,17 @@ impl Call {
 
     /// Replicates `changes` in the leader's `term`. Only a rewind needs them to be atomic.
     pub(super) async fn write(&self, access: Access, term: u64, changes: Vec<Modify>) -> Result<(), CallError> {
-        self.check_generation(access)?;
         let options = WriteOptions { term: Some(term), atomic: access == Access::Rewinding, ..Default::default() };
+        self.write_with(access, changes, options).await
+    }
+
+    pub(super) async fn write_with(
+        &self,
+        access: Access,
+        changes: Vec<Modify>,
+        options: WriteOptions,
+    ) -> Result<(), CallError> {
+        self.check_generation(access)?;
         if !changes.is_empty() {
             self.shard.write_with(&self.context, changes, options).await?;
         }

@@ -6,6 +6,7 @@
 
 mod call;
 mod read;
+mod remove;
 mod rewind;
 mod write;
 
@@ -17,7 +18,7 @@ use proto::basalt::{Mirror, MirrorRequest, MirrorResponse, MirrorService};
 use proto::rpc::{CallContext, Inbound, Status};
 use shard::import::on_shard;
 use shard::staging::ImportConfig;
-use shard::{CoreHost, RegionError};
+use shard::{CoreHost, RegionError, ShardConfig};
 
 use crate::TikvService;
 use crate::request::start_repair_on;
@@ -26,13 +27,15 @@ use crate::types::errors::region_error;
 use call::{Call, CallError, reload};
 
 /// Adds the service of the core of `service` to `router`.
-pub fn add_service(router: net::Router, service: &Rc<TikvService>, config: ImportConfig) -> net::Router {
-    router.add(Rc::new(MirrorService::new(Rc::new(Endpoint { service: service.clone(), config }))))
+pub fn add_service(router: net::Router, service: &Rc<TikvService>, shard: &ShardConfig) -> net::Router {
+    let endpoint = Endpoint { service: service.clone(), config: shard.import, entry_bytes_max: shard.entry_max_bytes };
+    router.add(Rc::new(MirrorService::new(Rc::new(endpoint))))
 }
 
 struct Endpoint {
     service: Rc<TikvService>,
     config: ImportConfig,
+    entry_bytes_max: u64,
 }
 
 impl Endpoint {
@@ -83,7 +86,8 @@ impl Mirror for Endpoint {
             |core| host.run_on(CoreId(core as u16), async |host: Rc<CoreHost>| host.write_permits.drain().await);
         let drained: Option<Vec<_>> = join_all((0..host.node.mailboxes.len()).map(drain)).await.into_iter().collect();
         let max_ts = drained.ok_or_else(|| Status::unavailable("the node is stopping"))?.into_iter().max();
-        Ok(MirrorResponse { generation, max_ts: max_ts.unwrap_or_default().0, ..Default::default() })
+        let entry_bytes_max = self.entry_bytes_max;
+        Ok(MirrorResponse { generation, max_ts: max_ts.unwrap_or_default().0, entry_bytes_max, ..Default::default() })
     }
 
     async fn read(&self, _: CallContext, request: MirrorRequest) -> Result<MirrorResponse, Status> {
@@ -96,6 +100,14 @@ impl Mirror for Endpoint {
 
     async fn replace(&self, _: CallContext, request: MirrorRequest) -> Result<MirrorResponse, Status> {
         self.serve(request, write::replace).await
+    }
+
+    async fn remove(&self, _: CallContext, request: MirrorRequest) -> Result<MirrorResponse, Status> {
+        self.serve(request, remove::serve).await
+    }
+
+    async fn probe(&self, _: CallContext, request: MirrorRequest) -> Result<MirrorResponse, Status> {
+        self.serve(request, write::probe).await
     }
 
     async fn stage(&self, _: CallContext, requests: Inbound<MirrorRequest>) -> Result<MirrorResponse, Status> {

@@ -88,7 +88,7 @@ fn deleted_after(
         let page = shard::range_deletes_after(snapshot, position)?;
         let Some(last) = page.last() else { return Ok(deleted) };
         position = last.ts;
-        let parts = page.iter().filter_map(|delete| delete.within(start, end));
+        let parts = page.iter().filter(|delete| !delete.is_import).filter_map(|delete| delete.within(start, end));
         deleted.extend(parts.map(|part| KeyRange { start_key: part.start, end_key: part.end }));
     }
     Ok(deleted.first().map(|_| KeyRange { start_key: start.clone(), end_key: end.clone() }).into_iter().collect())

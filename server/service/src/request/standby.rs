@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use base::{CoreId, TimeStamp};
+use base::{CoreId, RegionId, TimeStamp};
 use proto::errorpb;
 use proto::kvrpcpb::Context;
 use shard::{CoordinatorMessage, ReadRefusal, WriteIntent, WritePermit};
@@ -22,6 +22,25 @@ impl Request {
         self.service.host.admit_write(intent).map_err(CommandError::Request)
     }
 
+    /// Returns the permit for a transactional command, or the refusal of one that may be a repetition.
+    ///
+    /// A client takes a refusal for a failed transaction, so a closed cluster still reads for one that it has served. The
+    /// refusal applies unless the command turns out to have taken effect before.
+    #[inline]
+    pub(crate) fn admit_command(
+        &self,
+        locking_txn: Option<TimeStamp>,
+        stored_ts: TimeStamp,
+    ) -> Outcome<Result<WritePermit, String>> {
+        let host = &self.service.host;
+        match host.admit_write(if locking_txn.is_some() { WriteIntent::New } else { WriteIntent::Finish }) {
+            Err(refusal) if !host.node.resources.mirror.has_served(locking_txn.unwrap_or(stored_ts)) => {
+                Err(CommandError::Request(refusal))
+            }
+            permit => Ok(permit),
+        }
+    }
+
     /// Checks that a transaction has read the data as of `start_ts`, so that its conflicts are those after that.
     #[inline]
     pub(crate) fn check_snapshot(&self, start_ts: TimeStamp) -> Outcome<()> {
@@ -34,10 +53,10 @@ impl Request {
     }
 
     /// Checks that a flashback finds the data as of `version`. It would delete the keys that the mirror has not copied.
-    ///
-    /// TiDB retries this refusal for ever, but first reads at `version`. It must therefore fail only where a read does.
-    pub(crate) fn check_flashback_version(&self, version: TimeStamp) -> Outcome<()> {
-        if !self.service.host.node.resources.mirror.has_snapshot(version) {
+    /// It fails only where a read of the encoded `range` does.
+    pub(crate) fn check_flashback_version(&self, version: TimeStamp, range: (&[u8], &[u8])) -> Outcome<()> {
+        let gate = &self.service.host.node.resources.mirror;
+        if gate.check_read(version).is_err() || gate.check_history(version, [range]).is_err() {
             let message =
                 format!("the mirror has not copied the data as of {version}; flash back to a later timestamp");
             return Err(CommandError::Request(message));
@@ -54,7 +73,28 @@ impl Request {
     /// Checks that the cluster has complete data at `ts`.
     #[inline]
     pub(crate) fn check_readable(&self, context: &Context, ts: TimeStamp) -> Outcome<()> {
-        self.service.host.node.resources.mirror.check_read(ts).map_err(|refusal| to_error(context, refusal))
+        self.find_refusal(context, ts).map_err(|refusal| to_error(context, refusal))
+    }
+
+    #[inline]
+    fn find_refusal(&self, context: &Context, ts: TimeStamp) -> Result<(), ReadRefusal> {
+        let (host, id) = (&self.service.host, RegionId(context.region_id));
+        let bounds = || {
+            let region = host.local(id).ok()?.region_by_id(id)?;
+            Some((region.start_key.clone(), region.end_key.clone()))
+        };
+        host.node.resources.mirror.check_read(ts)?;
+        host.node.resources.mirror.check_removals(ts, bounds)
+    }
+
+    /// Checks that the cluster has the history of the encoded `ranges` at `ts`. Call it after the read.
+    #[inline]
+    pub(crate) fn check_history<K: AsRef<[u8]>>(
+        &self,
+        ts: TimeStamp,
+        ranges: impl IntoIterator<Item = (K, K)>,
+    ) -> Outcome<()> {
+        self.service.host.node.resources.mirror.check_history(ts, ranges).map_err(CommandError::Read)
     }
 
     /// Like [`check_readable`](Self::check_readable), but waits a moment for the data.
@@ -62,7 +102,7 @@ impl Request {
         let (host, mut pause, mut waited) = (&self.service.host, POLL_INTERVAL_MIN, Duration::ZERO);
         let mut first_refusal = None;
         loop {
-            match host.node.resources.mirror.check_read(ts) {
+            match self.find_refusal(context, ts) {
                 Err(ReadRefusal::NotYet(_)) if waited < FRONTIER_WAIT => {}
                 // Clients do not retry this refusal, so it must rest on a record from after their timestamp.
                 Err(ReadRefusal::Incomplete(_, read_at))

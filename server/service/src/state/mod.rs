@@ -8,6 +8,7 @@ pub(crate) mod concurrency_manager;
 pub(crate) mod fences;
 pub(crate) mod health;
 pub(crate) mod intake;
+pub(crate) mod late_commits;
 pub(crate) mod log_follower;
 pub(crate) mod meter;
 pub(crate) mod metrics;
@@ -96,6 +97,7 @@ pub struct TikvService {
     pub(crate) fences: fences::Fences,
     /// Those of raw writes under API V1; see `raw::kinds`.
     pub(crate) raw_fences: fences::Fences,
+    pub(crate) late_commits: late_commits::LateCommits,
     /// By a flashback's `start_ts` and region: a timestamp from after the region was closed.
     pub(crate) flashback_closures: RefCell<BTreeMap<(TimeStamp, base::RegionId), TimeStamp>>,
     pub(crate) log_follower: RefCell<Option<std::rc::Weak<dyn log_follower::LogFollower>>>,
@@ -134,6 +136,7 @@ impl TikvService {
             write_turns: Rc::default(),
             fences: fences::Fences::default(),
             raw_fences: fences::Fences::default(),
+            late_commits: late_commits::LateCommits::default(),
             flashback_closures: RefCell::default(),
             log_follower: RefCell::default(),
             response_quota: ResponseQuota::new(config.response_bytes),

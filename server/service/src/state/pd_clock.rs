@@ -100,6 +100,11 @@ impl PdClock {
         self.fetch_last_of(1, host, wait).await
     }
 
+    /// Fetches a timestamp from PD, or soon returns one above all stored ones instead.
+    pub(crate) async fn fetch_or_exceed(&self, host: &CoreHost) -> TimeStamp {
+        self.fetch(host, SHORT_PD_TIMEOUT).await.unwrap_or_else(|_| self.above_stored())
+    }
+
     /// Allocates `count` timestamps, and returns the last.
     pub(crate) async fn fetch_last_of(&self, count: u32, host: &CoreHost, wait: Duration) -> Result<TimeStamp, String> {
         let (reply, receiver) = reply();

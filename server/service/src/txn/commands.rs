@@ -41,6 +41,7 @@ impl Request {
             raises_max_ts_to: command::prewrite_read_ts(&message),
             stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
             calculates_commit_ts,
+            is_prewrite: true,
             cannot_fall_back: message.use_async_commit && message.max_commit_ts == 0,
             may_commit_txn: calculates_commit_ts,
             blind_writes: command::blind_writes(&message),
@@ -78,7 +79,12 @@ impl Request {
         };
         let changes_ts = self.has_bug(&job.context, InjectedBug::CommitTsSilentlyRaised);
         let is_trusted = changes_ts || self.is_trusted(&job.context);
+        let timestamps = (TimeStamp(message.start_version), TimeStamp(message.commit_version));
+        let min_commit_ts = self.service.late_commits.check(timestamps.0, timestamps.1);
         self.command(job, move |reader| {
+            if let Some(min_commit_ts) = min_commit_ts {
+                super::late_commit::refuse_primary(reader, &message.keys, timestamps, min_commit_ts)?;
+            }
             if !is_trusted {
                 return command::commit_checked(reader, &message, |key| reader.view().contains(key));
             }

@@ -72,6 +72,7 @@ impl Request {
         } else {
             self.run_task(context, &read, message, options).await?
         };
+        self.check_history(ts, [(&lower, &upper)])?;
         gc_horizon::check_read(&read, ts, [(lower, upper)])?;
         Ok(cop::Response { cache_last_version, ..response })
     }

@@ -69,16 +69,15 @@ impl Source {
 impl Request {
     pub(crate) async fn kv_prepare_flashback(
         &mut self,
-        mut message: kv::PrepareFlashbackToVersionRequest,
+        message: kv::PrepareFlashbackToVersionRequest,
     ) -> Outcome<kv::PrepareFlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         super::check_is_set("version", message.version)?;
         let _permit = self.admit_write(WriteIntent::New)?;
-        message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::prepare(&message)?;
         let source = Source::of(&work, message.version);
-        self.check_flashback_version(source.version)?;
+        self.check_flashback_version(source.version, (&source.lower, &source.upper))?;
         self.check_stored_ts(start_ts).await?;
         // Spare the region from being closed in vain. This read fails if it is closed already.
         if let Ok((_, read)) = self.leader_snapshot(&context).await {
@@ -99,13 +98,12 @@ impl Request {
 
     pub(crate) async fn kv_flashback(
         &mut self,
-        mut message: kv::FlashbackToVersionRequest,
+        message: kv::FlashbackToVersionRequest,
     ) -> Outcome<kv::FlashbackToVersionResponse> {
         let (context, start_ts) = (allow_on_almost_full_disk(message.context.clone()), TimeStamp(message.start_ts));
         self.check_txn_range(&context, &message.start_key, &message.end_key)?;
         super::check_is_set("version", message.version)?;
         let _permit = self.admit_write(WriteIntent::New)?;
-        message.version = self.read_ts(TimeStamp(message.version)).0;
         let work = Flashback::to_version(&message)?;
         if !message.end_key.is_empty() && message.start_key == message.end_key {
             // An empty range only opens the region.
@@ -221,7 +219,9 @@ impl Request {
         loop {
             let (shard, read) = self.leader_snapshot_at(context, start_ts.prev()).await?;
             work = self.run_scan(&read, work.with_slice_bytes(self.service.config.flashback_batch_bytes), 0).await?;
-            let checked = source.check(&read).and_then(|()| self.check_flashback_version(source.version));
+            let checked = source
+                .check(&read)
+                .and_then(|()| self.check_flashback_version(source.version, (&source.lower, &source.upper)));
             drop(read);
             if checked.is_err() && !shard.ctx.config.is_injected(InjectedBug::GcOvertakesFlashback) {
                 base::rare::reached("GC overtakes a flashback");

@@ -154,7 +154,8 @@ impl TxnGetGroup {
     /// Copies the value that was read into its response, unless GC may have removed it or memory is short.
     fn respond(&mut self, value: Option<&[u8]>, arena: &Arena, may_copy: impl FnOnce(usize) -> bool) -> Option<Bytes> {
         let range = std::iter::once_with(|| (self.encoded.clone(), key::after(&self.encoded)));
-        gc_horizon::check_read(&self.read, self.options.ts, range).ok()?;
+        gc_horizon::check_read(&self.read, self.options.ts, range.clone()).ok()?;
+        self.request.check_history(self.options.ts, range).ok()?;
         let (bytes, Request { service, tracker, .. }) = (value.map_or(0, <[u8]>::len), &mut self.request);
         if !may_copy(bytes) || !service.response_quota.has_space(bytes) {
             self.credit = 0;

@@ -20,6 +20,7 @@ mod full_disk;
 mod gc_horizon;
 mod get_group;
 mod index_lookup;
+mod late_commit;
 mod max_ts;
 mod outcomes;
 mod pessimistic_lock;

@@ -21,6 +21,7 @@ impl Request {
         let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
         let raises_max_ts_to = command::flush_read_ts(&message);
         let job = Job {
+            is_prewrite: true,
             raises_max_ts_to,
             stored_ts: TimeStamp(message.start_ts.max(message.min_commit_ts)),
             ..Job::new(self.prewrite_context(&message.context, &message.mutations), keys)

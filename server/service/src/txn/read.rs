@@ -48,7 +48,9 @@ impl Request {
                 found
             }
         };
-        gc_horizon::check_read(&read, ts, gc_horizon::ranges_of(&[encoded]))?;
+        let keys = [encoded];
+        gc_horizon::check_read(&read, ts, gc_horizon::ranges_of(&keys))?;
+        self.check_history(ts, gc_horizon::ranges_of(&keys))?;
         let commit_ts = if message.need_commit_ts { found.commit_ts.0 } else { 0 };
         Ok(match found.value {
             Some(value) => {
@@ -145,6 +147,7 @@ impl Request {
         self.tracker.entries_visited += entries_visited;
         self.record_visited(context, entries_visited, found.len() as u64);
         gc_horizon::check_read(read, options.ts, gc_horizon::ranges_of(&encoded))?;
+        self.check_history(options.ts, gc_horizon::ranges_of(&encoded))?;
         for ((key, encoded), found) in keys.iter().cloned().zip(encoded).zip(found) {
             if let Ok(found) = &found {
                 self.cache_committed(read, &encoded, found);
@@ -191,6 +194,7 @@ impl Request {
         let skips_raw_keys = context.request_source != proto::command::DIRECT_SOURCE;
         let scanner = self.run_scan(&read, TxnScanner { scan, error: None, skips_raw_keys }, 0).await?;
         self.record_run_usage(&read, RunKind::Txn, scanner.scan.run_usage());
+        self.check_history(options.ts, [(&range.0, &range.1)])?;
         gc_horizon::check_read(&read, options.ts, [range])?;
         if let Some(error) = scanner.error {
             return Err(error.into());

@@ -21,6 +21,7 @@ use proto::rpc::{CallContext, Status};
 use proto::tikvpb::TikvClient;
 
 use crate::request::Request;
+use crate::state::pd_clock::SHORT_PD_TIMEOUT;
 use crate::types::response::{CommandError, Outcome};
 use shard::{InjectedBug, RegionError, RegionRead, Shard};
 
@@ -65,6 +66,10 @@ impl Request {
         let options = ReadOptions::from_context(&context, message.start_ts);
         let service = self.service.clone();
         self.admit_read(&context, options.ts).await?;
+        if context.request_source == proto::command::DIRECT_SOURCE {
+            let reached = service.concurrency.clock.confirm(&service.host, options.ts, SHORT_PD_TIMEOUT).await;
+            service.late_commits.record_copy(reached.unwrap_or_default().min(options.ts));
+        }
         // A backup must lack the keys of every range delete below its timestamp.
         let is_read = |start: &[u8], end: &[u8]| {
             let mut ranges = message.ranges.iter().map(|range| clip_to_region(&Default::default(), range));

@@ -13,14 +13,14 @@ use proto::kvrpcpb::{self as kv, Context};
 use super::finish::Finish;
 use super::max_ts::{self, Lead};
 use super::propose::{Proposal, written_locks};
-use super::{encode_all, fault, is_storable, reader};
+use super::{encode_all, fault, is_storable, late_commit, reader};
 use crate::raw::write::allow_on_full_disk;
 use crate::request::Request;
 use crate::request::cost::with_busy_time;
 use crate::state::waiter_manager::WaitHandle;
-use crate::types::response::Outcome;
+use crate::types::response::{CommandError, Outcome};
 use engine::RegionView;
-use shard::{InjectedBug, LatchSet, RegionError, RegionStatus, WriteIntent};
+use shard::{InjectedBug, LatchSet, RegionError, RegionStatus};
 
 /// How long an async commit or 1PC prewrite repeats its read because `max_ts` was invalidated during the read. That
 /// happens when this core begins to lead the region or the region gains keys; see `concurrency_manager`.
@@ -42,6 +42,8 @@ pub(super) struct Job {
     pub(super) locking_txn: Option<TimeStamp>,
     /// The keys for which an optimistic prewrite only needs to know that no record is newer than the transaction.
     pub(super) blind_writes: usize,
+    /// Whether the command stores the locks that a commit turns into versions.
+    pub(super) is_prewrite: bool,
     /// Whether the store calculates the commit timestamp (async commit or 1PC).
     pub(super) calculates_commit_ts: bool,
     /// Whether the client may take any successful response for a commit. Only those that limit its timestamp look closer.
@@ -185,6 +187,7 @@ impl Request {
             stored_ts,
             locking_txn,
             blind_writes,
+            is_prewrite,
             calculates_commit_ts,
             cannot_fall_back,
             may_commit_txn,
@@ -200,7 +203,7 @@ impl Request {
         }
         concurrency.validate_ts(host, raises_max_ts_to).await?;
         self.check_stored_ts(stored_ts).await?;
-        let _permit = self.admit_write(if locking_txn.is_some() { WriteIntent::New } else { WriteIntent::Finish })?;
+        let permit = self.admit_command(locking_txn, stored_ts)?;
         locking_txn.map_or(Ok(()), |start_ts| self.check_snapshot(start_ts))?;
         host.write_permits.record_ts(stored_ts);
         let bug = self.injected_bug(context);
@@ -259,6 +262,7 @@ impl Request {
                 super::gc_horizon::check_write(&read, start_ts, &encoded)?;
             }
             let output = match (output, wait) {
+                (Err(_), _) if let Err(refusal) = &permit => return Err(CommandError::Request(refusal.clone())),
                 (Err(TxnError::KeyIsLocked(info)), Some(wait)) => return self.enqueue(info, wait, status),
                 (output, _) => output?,
             };
@@ -300,6 +304,11 @@ impl Request {
         };
         let (locks, mut planned) = self.for_keys(count, finish).await;
         let Plan { changes, in_memory, released } = std::mem::take(&mut planned.plan);
+        if let Err(refusal) = permit.as_ref()
+            && !(changes.is_empty() && in_memory.is_empty())
+        {
+            return Err(CommandError::Request(refusal.clone()));
+        }
         let guard = batch_guard.or_else(|| shows_locks.then(|| concurrency.insert_locks(&in_memory)));
         let confirmation = (lead == Lead::Unconfirmed && (!changes.is_empty() || context.is_retry_request))
             .then(|| executor::spawn_local(Class::Foreground, max_ts::confirm(service.clone(), region, max_ts)));
@@ -310,6 +319,7 @@ impl Request {
             Box::pin(shard::admin::write_flashback(&shard, context, flashback, changes, self.deadline)).await?;
             latch_guard.release().await;
         } else {
+            let late_keys = if locking_txn.is_none() { self.late_keys(&changes) } else { None };
             let proposal = Proposal {
                 // Write only in the snapshot's term. Otherwise another leader may have written since the read.
                 term: (bug != Some(InjectedBug::TxnSkipsTermCheck)).then_some(read.term),
@@ -325,7 +335,16 @@ impl Request {
                 latch_guard,
                 pass,
             };
-            self.propose(proposal).await?;
+            match late_keys {
+                None => self.propose(proposal).await?,
+                Some(range) => {
+                    let _announced = Box::pin(self.announce_late(proposal.context, range.clone())).await?;
+                    Box::pin(late_commit::record(host, range, self.propose(proposal))).await?;
+                }
+            }
+            if let Some(start_ts) = locking_txn.filter(|_| is_prewrite && !calculates_commit_ts) {
+                self.record_prewrite(start_ts);
+            }
         }
         drop(guard);
         if let Some(confirmation) = confirmation {

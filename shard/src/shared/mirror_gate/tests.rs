@@ -92,14 +92,47 @@ fn a_cluster_lacks_the_history_before_its_copy_in_every_role() {
 }
 
 #[test]
-fn reads_within_a_skipped_interval_move_to_its_start_also_after_a_switch() {
-    for access in ALL {
+fn a_standby_moves_reads_at_the_end_of_a_skipped_interval_to_its_start() {
+    for access in [Access::Standby, Access::Rewinding] {
         let gate = gate(MirrorView { skipped: vec![(20, 30), (30, 35), (50, 60)], ..view(access) });
         for (ts, moved) in [(20, 20), (21, 20), (29, 20), (30, 30), (31, 30), (35, 35), (49, 49), (59, 50), (60, 60)] {
             let expected = if ts == moved { "served" } else { "skipped" };
             assert_eq!((gate.read_ts(TimeStamp(ts)).0, verdict(&gate, ts)), (moved, expected), "{access:?} at {ts}");
         }
     }
+}
+
+#[test]
+fn a_skipped_interval_leaves_the_history_of_other_keys_readable() {
+    let [after, moment, tail, before] = [1000, 2000, 2900, 3000].map(|ms| TimeStamp::from_millis(ms).0);
+    for access in ALL {
+        let holes = vec![Hole { start: "b".into(), end: "d".into(), after, before }];
+        let gate = gate(MirrorView { frontier: before, skipped: vec![(after, before)], holes, ..view(access) });
+        let has =
+            |ts, key: &'static str| gate.check_history(TimeStamp(ts), [(key.to_owned(), format!("{key}0"))]).is_ok();
+        assert_eq!((gate.read_ts(TimeStamp(moment)).0, verdict(&gate, moment)), (moment, "served"));
+        assert_eq!(["a", "c", "d"].map(|key| has(moment, key)), [true, false, true]);
+        assert!(has(after, "c") && has(before, "c"));
+        assert_eq!(verdict(&gate, tail), if view(access).is_standby() { "skipped" } else { "never" });
+    }
+}
+
+#[test]
+fn a_removal_holds_up_only_later_reads_of_its_regions() {
+    let gate = gate(MirrorView { removals: vec![("b".into(), "d".into())], removals_ts: 50, ..view(Access::Standby) });
+    let waits =
+        |ts, start: &'static str| gate.check_removals(TimeStamp(ts), || Some((start.into(), "z".into()))).is_err();
+    assert_eq!([waits(49, "a"), waits(50, "a"), waits(50, "d")], [false, true, false]);
+}
+
+#[test]
+fn a_closed_cluster_knows_the_transactions_that_it_has_served() {
+    let served = |access| {
+        let gate = gate(MirrorView { opened_at: 10, closed_at: 20, ..view(access) });
+        [10, 11, 20, 21].map(|ts| gate.has_served(TimeStamp(ts)))
+    };
+    assert_eq!(served(Access::Standby), [false, true, true, false]);
+    assert_eq!(served(Access::Fenced), [false, true, true, true]);
 }
 
 #[test]

@@ -59,7 +59,9 @@ fn an_imports_index_is_readable_before_its_response() {
             for task in 1..=8 {
                 executor::spawn_local(Class::Foreground, keep_creating_peers(shard.clone(), task << 32));
             }
-            shard::import::ingest(&node.host, context.clone(), &[sst]).await.expect("import");
+            shard::import::ingest(&node.host, context.clone(), &[sst], None::<std::future::Ready<u64>>)
+                .await
+                .expect("import");
             assert_eq!(readable(), before + 1, "seed {seed}");
         });
     }

@@ -99,7 +99,7 @@ impl Node {
     }
 
     async fn destroy(&self) {
-        admin::destroy_on_node(&self.host, "a".into(), "z".into(), None).await.expect("destroy the range");
+        admin::destroy_on_node(&self.host, "a".into(), "z".into(), async { None }).await.expect("destroy the range");
     }
 
     async fn migrate(&self) -> bool {
@@ -120,7 +120,7 @@ pub(super) fn dispatch(host: &Rc<CoreHost>, message: CoreMessage) {
         Control::Call(call) => call(host),
         Control::Migration(message) => migration::handle(host, message),
         Control::Shard(ShardMessage::DestroyRange { start, end, reply, .. }) => {
-            admin::start_destroy_range(host, start, end, reply)
+            admin::start_destroy_range(host, (start, end), 1, reply)
         }
         _ => {}
     }

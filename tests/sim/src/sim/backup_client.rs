@@ -27,16 +27,21 @@ pub(super) const GC_TTL: Duration = Duration::from_secs(30);
 /// # Errors
 /// Those of [`backup::back_up`]. After [`Error::Finished`], an earlier call has completed the backup.
 pub async fn back_up(location: &str, mode: Mode, selection: Selection) -> Result<u64, Error> {
-    back_up_from(PD_ENDPOINTS, location, mode, selection).await
+    back_up_from(PD_ENDPOINTS, location, (mode, None), selection).await
 }
 
-/// Like [`back_up`], from the cluster of `pd`.
-pub(super) async fn back_up_from(pd: &str, location: &str, mode: Mode, selection: Selection) -> Result<u64, Error> {
+/// Like [`back_up`], from the cluster of `pd`. With `since_ts`, the backup is incremental.
+pub(super) async fn back_up_from(
+    pd: &str,
+    location: &str,
+    (mode, since_ts): (Mode, Option<u64>),
+    selection: Selection,
+) -> Result<u64, Error> {
     let options = BackupOptions {
         selection,
         mode: Some(mode),
         backup_ts: None,
-        since_ts: None,
+        since_ts,
         compression: CompressionType::Lz4,
         bytes_per_second: 0,
         gc_ttl: GC_TTL,

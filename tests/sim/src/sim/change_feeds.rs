@@ -171,7 +171,10 @@ pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) 
                 Err(error) if has_lost_records() && error.to_string().contains("no longer knows") => {
                     (feed, end) = (open(feed.resolved()), None);
                 }
-                next => changes.extend(next.expect("a feed fails")),
+                next => {
+                    let is_import = |change: &Change| change.range.as_ref().is_some_and(|range| range.is_import);
+                    changes.extend(next.expect("a feed fails").into_iter().filter(|change| !is_import(change)));
+                }
             }
             hold.raise(feed.resolved());
             match prng.below(100) {

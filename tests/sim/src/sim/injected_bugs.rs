@@ -152,7 +152,10 @@ fn crossing_features(bug: InjectedBug) -> Option<&'static [Feature]> {
         InjectedBug::RepairIgnoresCorruptFollowers => &[Raw, SstCorruption],
         InjectedBug::RepairWaitIgnoresProgress => &[Raw, SstCorruption, Throttling],
         InjectedBug::FlushHoldsPoolThread => &[Raw, Throttling],
-        InjectedBug::MirrorFenceAdmitsWrites | InjectedBug::RewindKeepsVersions => &[Mirror],
+        InjectedBug::MirrorFenceAdmitsWrites
+        | InjectedBug::RewindKeepsVersions
+        | InjectedBug::RemovalTakesLaterVersions => &[Mirror],
+        InjectedBug::ImportLeavesNoRecord => &[Mirror, Imports, Backups],
         InjectedBug::MirrorOmitsGaps => &[Mirror, Imports],
         InjectedBug::ClusterFactsIgnored => &[Raw, Ttl, DifferingSettings],
         InjectedBug::LostEntriesIgnored => &[Raw, OlderCopies],

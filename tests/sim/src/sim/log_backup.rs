@@ -148,9 +148,7 @@ async fn read(position: u64, commits: &mut Commits) -> Result<u64, Error> {
     for delete in deletes {
         let Some(KeyRange { start, end }) = KeyRange::new(&delete.start, &delete.end).user_keys() else { continue };
         let known = &mut commits.entry((delete.ts, start)).or_default().range;
-        let known = known.get_or_insert_with(|| {
-            Box::new(DeletedRange { end: end.clone(), is_incomplete: false, is_unknown: false })
-        });
+        let known = known.get_or_insert_with(|| Box::new(DeletedRange { end: end.clone(), ..DeletedRange::default() }));
         known.end = end.max(known.end.clone());
         known.is_incomplete |= delete.intact_until.is_some();
     }

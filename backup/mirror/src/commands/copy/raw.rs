@@ -1,9 +1,7 @@
 //! The raw requests of API V1. Regions are found by the keys as they are, without the encoding of all other keys.
 
-use std::cell::Cell;
-
 use bytes::Bytes;
-use client::{Attempt, Failure, KeyRange, Region};
+use client::{Attempt, Failure, KeyRange, PageLimit, Region};
 use futures_util::future::try_join_all;
 use proto::kvrpcpb::{self as kv, ApiVersion, KvPair};
 
@@ -11,9 +9,6 @@ use crate::{Options, Result, Side};
 
 /// The CFs that a raw client can name.
 pub(super) const CFS: [&str; 3] = ["default", "write", "lock"];
-/// A scan has a limit of keys and none of bytes, so the limit starts low and follows the sizes of the last page.
-const SCAN_KEYS_FIRST: u32 = 8;
-const SCAN_KEYS_MAX: u32 = 2048;
 /// No scan returns TTLs, so each key costs a request. This many are in flight for each region.
 const TTLS_AT_ONCE: usize = 64;
 /// What a pair costs in a request besides its key and value.
@@ -27,12 +22,12 @@ pub(super) struct RawCf<'a> {
     side: &'a Side,
     cf: &'static str,
     page_bytes: usize,
-    scan_keys: Cell<u32>,
+    limit: PageLimit,
 }
 
 impl<'a> RawCf<'a> {
     pub(super) fn new(side: &'a Side, cf: &'static str, options: &Options) -> RawCf<'a> {
-        RawCf { side, cf, page_bytes: options.page_bytes, scan_keys: Cell::new(SCAN_KEYS_FIRST) }
+        RawCf { side, cf, page_bytes: options.page_bytes, limit: PageLimit::default() }
     }
 
     /// Returns the first keys of a range, and their pairs.
@@ -41,14 +36,15 @@ impl<'a> RawCf<'a> {
             let region = self.side.locate(&range.start).await?;
             let part = range.intersect(&region.range).filter(|part| part.start == range.start);
             let part = part.ok_or_else(|| Failure::Transient("PD returned the wrong region".into()))?;
-            // The response may have been too large.
-            self.scan_region(&region, part).await.inspect_err(|_| self.scan_keys.set(1))
+            let scan = async |limit| self.scan_region(&region, &part, limit).await;
+            let (pairs, next) = self.limit.scan(self.page_bytes, scan).await?;
+            Ok((KeyRange { end: next.unwrap_or(part.end), ..part }, pairs))
         };
         self.side.retry("read the data", attempt).await
     }
 
-    async fn scan_region(&self, region: &Region, mut part: KeyRange) -> Attempt<(KeyRange, Vec<KvPair>)> {
-        let (start_key, end_key, limit) = (part.start.clone(), part.end.clone(), self.scan_keys.get());
+    async fn scan_region(&self, region: &Region, part: &KeyRange, limit: u32) -> Attempt<Vec<KvPair>> {
+        let (start_key, end_key) = (part.start.clone(), part.end.clone());
         // The checks must see the records of transactions too.
         let (context, cf) = (client::direct_context(), self.cf.into());
         let request = kv::RawScanRequest { context, start_key, end_key, limit, cf, ..Default::default() };
@@ -56,12 +52,7 @@ impl<'a> RawCf<'a> {
         if let Some(error) = pairs.iter().find_map(|pair| pair.error.as_ref()) {
             return Err(Failure::Unknown(client::describe_key_error(error)));
         }
-        if let Some(last) = pairs.last().filter(|_| pairs.len() >= limit as usize) {
-            part.end = [&last.key[..], &[0]].concat().into();
-            let fitting = (self.page_bytes * pairs.len() / size_of_pairs(&pairs).max(1)).min(2 * pairs.len());
-            self.scan_keys.set((fitting as u32).clamp(1, SCAN_KEYS_MAX));
-        }
-        Ok((part, pairs))
+        Ok(pairs)
     }
 
     /// Returns the expiry of each of the ascending keys, or `None` if it is gone. The time is never too early.

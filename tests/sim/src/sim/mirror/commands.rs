@@ -61,6 +61,7 @@ impl Commands {
             feed_bytes: pick([30_000, 1 << 20, 32 << 20]),
             copy_step: Duration::from_millis(pick([50, 500, 10_000]) as u64),
             deletes_max: pick([1, 3, 4096]),
+            removal_bytes: pick([200, 1500, 256 << 10]),
             doubt: Duration::from_secs(20),
             stall_before_split: Duration::from_secs(1),
             pd_interval: Duration::from_secs(1),

@@ -7,8 +7,10 @@
 //!
 //! In one run of four, the standby's nodes pose as TiKV. That site is afterwards mirrored to a third.
 
+mod claims;
 mod commands;
 mod compare;
+mod foreign;
 mod log;
 mod operator;
 mod r_keys;
@@ -114,7 +116,10 @@ impl MirrorRun {
                 self.operator.bank.tellers((site, &site::endpoints(site)), &self.history, &mut self.prng);
             for (number, teller) in tellers.into_iter().enumerate() {
                 let shared = (self.operator.clone(), self.clients.clone(), self.history.clone());
-                sim.spawn_on(cluster.client, serve(teller, (site, number), shared));
+                let other = first + second - site;
+                let [reader] =
+                    self.operator.bank.tellers((other, &site::endpoints(other)), &self.history, &mut self.prng);
+                sim.spawn_on(cluster.client, serve([teller, reader], ([site, other], number), shared));
             }
         }
     }
@@ -179,7 +184,15 @@ impl MirrorRun {
                 teller.pause().await;
             }
         });
+        let frontier = (self.operator.tikv == Some(self.operator.sites[1]) && self.prng.one_in(2)).then(|| {
+            self.clients.may_run.set(true);
+            cluster.run_for(Duration::from_millis(self.prng.below(3000)));
+            self.wait(cluster, "promote a TiKV", &self.spawn(cluster, async |operator| operator.promote_tikv().await))
+        });
         self.wait(cluster, "stop", &self.spawn(cluster, async |operator| operator.stop().await));
+        assert!(cluster.sim.run_until(LIMIT, || self.clients.busy.get() == 0), "the bank's clients hang");
+        // The next mirror audits that site.
+        frontier.inspect(|frontier| drop(self.operator.bank.give_up(site, *frontier)));
     }
 
     fn inject_round(&mut self, cluster: &mut Cluster, faults: &[Fault]) {
@@ -199,10 +212,11 @@ impl MirrorRun {
     }
 }
 
-/// Runs one client of the bank. The first client of each site reads, and the others write.
+/// Runs one client of the bank. The first client of each site reads, and the others write. `reader` uses the other
+/// site.
 async fn serve(
-    teller: Teller,
-    (site, number): (usize, usize),
+    [teller, reader]: [Teller; 2],
+    (sites @ [site, _], number): ([usize; 2], usize),
     (operator, clients, history): (Rc<Operator>, Rc<Clients>, Rc<History>),
 ) {
     let is_tikv = operator.tikv == Some(site);
@@ -229,10 +243,14 @@ async fn serve(
             0 | 1 => teller.scribble("m").await,
             // Under API V1, TiKV's feed drops these keys.
             2 | 3 if operator.commands.api == ApiVersion::V1 => teller.scribble("r").await,
-            4 => teller.rewrite().await,
-            5 if may(Feature::Imports) => Box::pin(teller.import()).await,
+            4 => teller.rewrite("m").await,
+            5 if may(Feature::Imports) => Box::pin(teller.import("m", None)).await,
             6 if may(Feature::Backups) && number == 2 => Box::pin(teller.restore(&site::endpoints(site))).await,
-            6 | 7 if may(Feature::Flashback) && number == 1 => Box::pin(teller.flash_back()).await,
+            6 | 7 if may(Feature::Flashback) && number == 1 => Box::pin(teller.flash_back("m")).await,
+            8..=11 if number == 1 => {
+                let _hold = history.gc_holds.hold();
+                Box::pin(claims::check(&operator, (sites, [&teller, &reader]), may)).await;
+            }
             _ => Box::pin(teller.transfer()).await,
         }
         count(|count| count - 1);
@@ -257,6 +275,7 @@ fn operator(
         is_tikv_open: Cell::new(tikv == Some(sites[0])),
         tikv_clients: Cell::new(0),
         has_faults: Cell::new(true),
+        has_stray_write: Cell::new(false),
         is_over: Cell::new(false),
         raw_value: RefCell::new(Some(None)),
     })

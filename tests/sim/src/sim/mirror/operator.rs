@@ -38,6 +38,8 @@ pub(super) struct Operator {
     pub(super) tikv_clients: Cell<u64>,
     /// Whether faults are injected, and `run` is killed.
     pub(super) has_faults: Cell<bool>,
+    /// Whether a write of another client may still arrive at the TiKV.
+    pub(super) has_stray_write: Cell<bool>,
     pub(super) is_over: Cell<bool>,
     /// The value of a raw key, unless an earlier write of it may still arrive.
     pub(super) raw_value: RefCell<Option<Option<Bytes>>>,
@@ -76,12 +78,14 @@ impl Operator {
         for _ in 0..count {
             let roles = self.settle().await;
             executor::sleep(PAUSE * below(8) as u32).await;
-            match below(6) {
+            match below(7) {
                 0 if self.tikv.is_none() => Box::pin(self.promote(roles)).await,
                 1 if self.tikv != Some(roles[1]) => Box::pin(self.try_standby(roles)).await,
                 2 if self.tikv.is_none() => Box::pin(self.abandon_switch(roles)).await,
                 0..=2 if self.tikv == Some(self.sites[0]) && roles == self.sites => Box::pin(self.collect_tikv()).await,
                 3 | 4 if self.has_logs && self.tikv.is_none() => Box::pin(self.switch_with_log(roles)).await,
+                6 if self.tikv.is_none() => Box::pin(self.cancel_promotion(roles)).await,
+                0..=2 | 6 if self.tikv == Some(roles[1]) => Box::pin(self.write_to_tikv(roles)).await,
                 _ => Box::pin(self.switch(roles)).await,
             }
         }
@@ -103,8 +107,9 @@ impl Operator {
         self.bank.reopened();
         let switched = commands.repeat(("switch", roles), async |sides| {
             if self.tikv.is_some() && Pair::read(sides).await?.state == State::Mirroring(0) {
-                let verify = VerifyOptions { repairs: true, valid_for: Some(Duration::from_secs(3600)) };
-                mirror::verify(sides, (&commands.options, &verify), commands).await?;
+                let verify =
+                    VerifyOptions { repairs: true, may_discard: true, valid_for: Some(Duration::from_secs(3600)) };
+                mirror::verify(sides, (&commands.options, &verify), None, commands).await?;
             }
             mirror::switch(sides, &self.switch_options(), commands).await
         });
@@ -167,6 +172,38 @@ impl Operator {
         commands.attempt(("switch", roles), true, async |sides| mirror::switch(sides, &options, commands).await).await;
     }
 
+    /// Begins a promotion, and takes it back unless it has finished.
+    async fn cancel_promotion(&self, roles: [usize; 2]) {
+        let (commands, promotion) = (&self.commands, Promotion { is_forced: below(2) == 0, ..Default::default() });
+        self.bank.reopened();
+        commands
+            .attempt(("promote", roles), true, async |[_, side]| mirror::promote(side, &promotion, commands).await)
+            .await;
+        let mut first_revision = None;
+        loop {
+            let read = async |sides: [&mirror::Side; 2]| {
+                Pair::read(sides).await.map(|pair| (pair.state, pair.records[1].revision))
+            };
+            match commands.repeat(("status", roles), read).await {
+                (State::Diverged(0), _) => return Box::pin(self.promote(roles)).await,
+                (State::Promoting(1), _) => {
+                    let rewind = async |sides: [&mirror::Side; 2]| mirror::rewind(sides, (false, &[]), commands).await;
+                    commands.attempt(("rewind", roles), below(2) == 0, rewind).await;
+                }
+                // The killed command's last request can no longer change the record.
+                (State::Mirroring(0), revision) if *first_revision.get_or_insert(revision) != revision => return,
+                _ => executor::sleep(PAUSE).await,
+            }
+        }
+    }
+
+    /// Promotes the TiKV while the mirror writes to it, and returns its frontier.
+    pub(super) async fn promote_tikv(&self) -> u64 {
+        let frontier = self.open_standby(self.sites, false).await;
+        base::rare::reached("TiKV promoted under load");
+        frontier
+    }
+
     async fn try_standby(&self, roles: [usize; 2]) {
         let frontier = self.open_standby(roles, true).await;
         let commands = &self.commands;
@@ -200,10 +237,11 @@ impl Operator {
 
     /// Promotes the standby, lets the clients use it for a while, and returns its frontier.
     async fn open_standby(&self, roles: [usize; 2], is_trial: bool) -> u64 {
-        let (commands, promotion) = (&self.commands, Promotion { is_trial, ..Default::default() });
+        let (commands, promotion) =
+            (&self.commands, || Promotion { is_trial, is_forced: below(3) == 0, ..Default::default() });
         self.bank.reopened();
         let promoted =
-            commands.repeat(("promote", roles), async |[_, side]| mirror::promote(side, &promotion, commands).await);
+            commands.repeat(("promote", roles), async |[_, side]| mirror::promote(side, &promotion(), commands).await);
         let frontier = promoted.await.frontier;
         tracing::info!(time = ?executor::now(), ?roles, is_trial, frontier, "promoted");
         executor::sleep(PAUSE * below(10) as u32).await;
@@ -246,9 +284,10 @@ impl Operator {
     /// Compares the idle sites once the mirror has caught up. Only what a TiKV's feed omits may need a repair.
     pub(super) async fn compare(&self) -> Result<(), String> {
         let (commands, roles) = (&self.commands, self.settle().await);
-        let verify = VerifyOptions { repairs: self.tikv == Some(roles[0]), valid_for: None };
+        let repairs = self.tikv == Some(roles[0]) || self.has_stray_write.get();
+        let verify = VerifyOptions { repairs, may_discard: true, valid_for: None };
         let compare = async |sides: [&mirror::Side; 2]| {
-            let compared = mirror::verify(sides, (&commands.options, &verify), commands).await?;
+            let compared = mirror::verify(sides, (&commands.options, &verify), None, commands).await?;
             if compared.repaired > 0 {
                 base::rare::reached("mirror repairs what TiKV omits");
                 self.settle().await;

@@ -186,11 +186,16 @@ impl Teller {
         Ok(())
     }
 
+    /// Returns the bank's keys at `ts`, unless the site refuses.
+    pub(in crate::sim) async fn books_at(&self, ts: u64) -> Option<Vec<(Bytes, Bytes)>> {
+        self.client.scan(&PREFIX.into(), &END.into(), ts).await.ok()
+    }
+
     /// Reads and checks a snapshot. With `is_final`, it must have all transfers. Returns false if the site refuses.
     pub(in crate::sim) async fn audit(&self, is_final: bool) -> bool {
         let _hold = self.history.gc_holds.hold();
         let Ok(ts) = self.client.timestamp().await else { return false };
-        let Ok(pairs) = self.client.scan(&PREFIX.into(), &END.into(), ts).await else { return false };
+        let Some(pairs) = self.books_at(ts).await else { return false };
         let (receipts, accounts): (Vec<_>, Vec<_>) =
             pairs.iter().partition(|(key, _)| key.starts_with(RECEIPTS.as_bytes()));
         let mut rest: BTreeMap<Bytes, i64> =

@@ -15,17 +15,17 @@ use crate::client::{CallResult, ImportKind, Route, Stub};
 use crate::sim::backup_client::{self, Selection};
 use crate::sim::imports;
 
-const KEYS: u64 = 8;
+pub(super) const KEYS: u64 = 8;
 /// The `txn_source` of rows that TiDB's DDL rewrites, which change feeds leave out.
 const DDL_SOURCE: u64 = 1 << 8;
 /// How long a restore may take before it is interrupted.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn bounds(prefix: &str) -> [Bytes; 2] {
+pub(super) fn bounds(prefix: &str) -> [Bytes; 2] {
     ["-", "."].map(|last| format!("{prefix}-scratch{last}").into())
 }
 
-fn key(prefix: &str, number: u64) -> Bytes {
+pub(super) fn key(prefix: &str, number: u64) -> Bytes {
     format!("{prefix}-scratch-{number}").into()
 }
 
@@ -48,8 +48,8 @@ impl Teller {
     }
 
     /// Commits a key as a DDL statement does.
-    pub(in crate::sim) async fn rewrite(&self) {
-        let (key, _hold) = (key("m", self.client.below(KEYS)), self.history.gc_holds.hold());
+    pub(in crate::sim) async fn rewrite(&self, prefix: &str) {
+        let (key, _hold) = (key(prefix, self.client.below(KEYS)), self.history.gc_holds.hold());
         let Ok(ts) = self.client.timestamp().await else { return };
         let request = kv::PrewriteRequest {
             context: Some(kv::Context { txn_source: DDL_SOURCE, ..Default::default() }),
@@ -63,10 +63,12 @@ impl Teller {
         drop(self.client.call(&key, &request).await);
     }
 
-    pub(in crate::sim) async fn import(&self) {
+    /// Imports keys under `prefix`, at `commit_ts` or else now.
+    pub(in crate::sim) async fn import(&self, prefix: &str, commit_ts: Option<u64>) {
         let (mut prng, _hold) = (self.client.prng.borrow_mut().fork(), self.history.gc_holds.hold());
-        let Ok(commit_ts) = self.client.timestamp().await else { return };
-        let pair = |number| (key("m", number), keys::value(commit_ts, "", 300));
+        let Ok(now) = self.client.timestamp().await else { return };
+        let commit_ts = commit_ts.unwrap_or(now);
+        let pair = |number| (key(prefix, number), keys::value(commit_ts, "", 300));
         let (mut pairs, kind) = ((prng.below(KEYS)..KEYS).map(pair).collect(), ImportKind::Txn { commit_ts });
         let outcome = Box::pin(imports::import(&self.client.inner, &self.history, &mut prng, kind, &mut pairs)).await;
         if self.site != 0 && outcome.is_some_and(|outcome| outcome.result == CallResult::Done(())) {
@@ -80,7 +82,7 @@ impl Teller {
         let Ok(now) = self.client.timestamp().await else { return };
         let (location, selection) = (format!("site-{}-{now}", self.site), Selection { keyspace: None, start, end });
         let steps = async {
-            backup_client::back_up_from(pd, &location, backup_client::Mode::Txn, selection).await?;
+            backup_client::back_up_from(pd, &location, (backup_client::Mode::Txn, None), selection).await?;
             self.scribble("m").await;
             backup_client::restore_to(pd, &location, None, backup::ExistingKeys::Merge).await
         };
@@ -92,10 +94,10 @@ impl Teller {
     }
 
     /// Changes a key, and flashes its region back. A site must have only one such client.
-    pub(in crate::sim) async fn flash_back(&self) {
-        let ([start_key, end_key], _hold) = (bounds("m"), self.history.gc_holds.hold());
+    pub(in crate::sim) async fn flash_back(&self, prefix: &str) {
+        let ([start_key, end_key], _hold) = (bounds(prefix), self.history.gc_holds.hold());
         let Ok(version) = self.client.timestamp().await else { return };
-        self.scribble("m").await;
+        self.scribble(prefix).await;
         let Ok(start_ts) = self.client.timestamp().await else { return };
         let (key, context) = (start_key.clone(), None);
         let prepare = kv::PrepareFlashbackToVersionRequest { context, start_key, end_key, start_ts, version };

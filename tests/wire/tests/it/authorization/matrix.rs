@@ -84,7 +84,7 @@ const EXPECTED: &[(&str, Expected, &str)] = &[
     ("deadlock.Deadlock", Users(""), "GetWaitForEntries Detect"),
     ("basalt.ImportPeer", Users(""), "Confirm Discard GiveUp"),
     ("basalt.Restore", Users("admin"), "CheckRaw WriteRows"),
-    ("basalt.Mirror", Users("admin"), "Reload Read Write Replace Stage Ingest Rewind EndFlashback"),
+    ("basalt.Mirror", Users("admin"), "Reload Read Write Replace Remove Probe Stage Ingest Rewind EndFlashback"),
     ("basalt.Replica", Users("admin"), "Open Barrier Hash Close Rebuild Reload"),
     ("grpc.health.v1.Health", Users(ANYONE), "Check Watch"),
     ("diagnosticspb.Diagnostics", Users(MONITORS), "server_info"),

@@ -15,7 +15,7 @@ use proto::cdcpb::event::Row;
 /// A merge has one block of each file in memory.
 const BLOCK_BYTES: usize = 128 << 10;
 /// A file keeps one key in memory for this many bytes.
-pub(super) const SAMPLE_BYTES: u64 = 1 << 20;
+pub const SAMPLE_BYTES: u64 = 1 << 20;
 /// Precedes a record's key and value: their lengths, its timestamp, its expiry and its operation.
 const HEADER_BYTES: usize = 25;
 /// Finds long repetitions, and does no entropy coding.
@@ -23,34 +23,37 @@ const ZSTD_LEVEL: i32 = -30;
 
 /// Records in key order, one for each key.
 #[derive(Default)]
-pub(super) struct SortedRun {
+pub struct SortedRun {
     /// The unread records in memory.
     block: Bytes,
     file: Option<Box<(File, Encryption)>>,
     /// The size of all unread records.
-    pub(super) bytes: u64,
-    pub(super) samples: Vec<Bytes>,
+    pub bytes: u64,
+    /// Some of the keys of a file, at even distances.
+    pub samples: Vec<Bytes>,
 }
 
 /// The bytes that start with a record.
 #[derive(Clone, Copy)]
-pub(super) struct Record<'a>(&'a [u8]);
+pub struct Record<'a>(&'a [u8]);
 
 impl<'a> Record<'a> {
     fn length_at(self, offset: usize) -> usize {
         (&self.0[offset..]).get_u32_le() as usize
     }
 
-    pub(super) fn key(self) -> &'a [u8] {
+    /// Returns the key.
+    pub fn key(self) -> &'a [u8] {
         &self.0[HEADER_BYTES..][..self.length_at(0)]
     }
 
-    pub(super) fn ts(self) -> u64 {
+    /// Returns the commit timestamp.
+    pub fn ts(self) -> u64 {
         (&self.0[8..]).get_u64_le()
     }
 
     /// Returns the operation, the value and its expiry.
-    pub(super) fn change(self) -> (i32, &'a [u8], u64) {
+    pub fn change(self) -> (i32, &'a [u8], u64) {
         (
             self.0[HEADER_BYTES - 1].into(),
             &self.bytes()[HEADER_BYTES + self.length_at(0)..],
@@ -72,7 +75,7 @@ fn abbreviate(key: &[u8]) -> u128 {
 
 impl SortedRun {
     /// Keeps the newest row of each key in memory.
-    pub(super) fn of(rows: &[Row]) -> SortedRun {
+    pub fn of(rows: &[Row]) -> SortedRun {
         let first = rows.first().map_or(&[][..], |row| &row.key);
         let common = rows
             .iter()
@@ -93,7 +96,7 @@ impl SortedRun {
     }
 
     /// Merges runs into a file.
-    pub(super) fn spill(runs: Vec<SortedRun>, encryption: Encryption) -> io::Result<SortedRun> {
+    pub fn spill(runs: Vec<SortedRun>, encryption: Encryption) -> io::Result<SortedRun> {
         let (mut merge, mut file, mut run) = (Merge::new(runs), tempfile::tempfile()?, SortedRun::default());
         let mut compressor = zstd::bulk::Compressor::new(ZSTD_LEVEL)?;
         compressor.include_checksum(true)?;
@@ -156,38 +159,71 @@ impl PartialEq for Head {
 impl Eq for Head {}
 
 /// The newest record of each key in some runs.
-pub(super) struct Merge {
+#[derive(Default)]
+pub struct Merge {
     heads: BinaryHeap<Head>,
-    last_key: Option<Vec<u8>>,
+    /// A buffer for `advance`.
+    last_key: Vec<u8>,
 }
 
 impl Merge {
-    pub(super) fn new(runs: Vec<SortedRun>) -> Merge {
-        let head = |run: SortedRun| {
+    /// Starts at the lowest key.
+    pub fn new(runs: Vec<SortedRun>) -> Merge {
+        let mut merge = Merge::default();
+        runs.into_iter().for_each(|run| merge.add(run));
+        merge
+    }
+
+    /// Adds a run, whose keys must follow those that were passed on.
+    pub fn add(&mut self, run: SortedRun) {
+        if run.bytes > 0 {
             let start = abbreviate(Record(&run.block).key());
-            Head(Box::new(run), start)
-        };
-        Merge { heads: runs.into_iter().filter(|run| run.bytes > 0).map(head).collect(), last_key: None }
+            self.heads.push(Head(Box::new(run), start));
+        }
+    }
+
+    /// Returns the number of runs with unread records.
+    pub fn runs(&self) -> usize {
+        self.heads.len()
+    }
+
+    /// Takes the `count` runs with the fewest unread bytes out.
+    pub fn take_smallest(&mut self, count: usize) -> Vec<SortedRun> {
+        let mut heads = std::mem::take(&mut self.heads).into_vec();
+        heads.sort_by_key(|head| head.0.bytes);
+        self.heads = heads.split_off(count.min(heads.len())).into();
+        heads.into_iter().map(|head| *head.0).collect()
     }
 
     /// Returns the size of the records that are left, including outdated ones.
-    pub(super) fn unread_bytes(&self) -> u64 {
+    pub fn unread_bytes(&self) -> u64 {
         self.heads.iter().map(|head| head.0.bytes).sum()
     }
 
     /// Passes on about `bytes` of the next records. Returns whether there were any.
-    pub(super) fn visit(&mut self, bytes: usize, mut take: impl FnMut(Record<'_>)) -> io::Result<bool> {
+    pub fn visit(&mut self, bytes: usize, mut take: impl FnMut(Record<'_>)) -> io::Result<bool> {
         let mut taken = 0;
         while taken < bytes
-            && let Some(mut head) = self.heads.peek_mut()
+            && let Some(record) = self.peek()
         {
-            let record = Record(&head.0.block);
-            let length = record.bytes().len();
-            if self.last_key.as_deref() != Some(record.key()) {
-                record.key().clone_into(self.last_key.get_or_insert_default());
-                take(record);
-                taken += length;
-            }
+            taken += record.bytes().len();
+            take(record);
+            self.advance()?;
+        }
+        Ok(taken > 0)
+    }
+
+    /// Returns the next record.
+    pub fn peek(&self) -> Option<Record<'_>> {
+        self.heads.peek().map(|head| Record(&head.0.block))
+    }
+
+    /// Moves past the next record, and the older ones of its key.
+    pub fn advance(&mut self) -> io::Result<()> {
+        let mut key = std::mem::take(&mut self.last_key);
+        self.peek().map_or(&[][..], Record::key).clone_into(&mut key);
+        while let Some(mut head) = self.heads.peek_mut().filter(|head| Record(&head.0.block).key() == key) {
+            let length = Record(&head.0.block).bytes().len();
             head.0.block.advance(length);
             head.0.bytes -= length as u64;
             let refilled = head.0.refill();
@@ -198,7 +234,8 @@ impl Merge {
             }
             refilled?;
         }
-        Ok(taken > 0)
+        self.last_key = key;
+        Ok(())
     }
 }
 

@@ -1,0 +1,72 @@
+//! Checks that a region has the versions that a transactional backup needs.
+
+use base::TimeStamp;
+use bytes::Bytes;
+use cdc::RangeDelete;
+use engine::EngineSnapshot;
+use mvcc::ReadError;
+use mvcc::backup::{Selection, TxnSelection};
+use mvcc::txn::key;
+use proto::kvrpcpb::KeyRange;
+use shard::{RangePlan, RegionError, RegionRead};
+
+use super::Call;
+use super::error::BackupError;
+
+/// Returns what a backup of the user keys `range` must select. Fails if it would lack something.
+pub(super) async fn check(
+    call: &Call<'_>,
+    (plan, read): (&RangePlan, &RegionRead),
+    range: &KeyRange,
+) -> Result<Selection, BackupError> {
+    let (service, (since, until)) = (call.service, call.job.versions);
+    let Selection::Txn(txn) = call.job.selection else { return Ok(call.job.selection) };
+    let encode = |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
+    let (gate, start, end) = (&service.host.node.resources.mirror, encode(&range.start_key), encode(&range.end_key));
+    gate.check_history(TimeStamp(until), [(&start, &end)]).map_err(BackupError::Failed)?;
+    if since == 0 {
+        return Ok(call.job.selection);
+    }
+    let remedy = |why: String| BackupError::Failed(why + "; make a full backup");
+    gate.check_changes_after(TimeStamp(since)).map_err(remedy)?;
+    // br repeats the DDL jobs that remove ranges, and asks for no signs of progress.
+    if call.reported_at.get().is_none() {
+        return Ok(call.job.selection);
+    }
+    let snapshot = read.snapshot.clone();
+    let found = plan.run(move || examine(&snapshot, (&start, &end), since)).await.map_err(RegionError::from)??;
+    match found {
+        None => Ok(call.job.selection),
+        // The imported versions may have any timestamp, so this takes each key's newest put or delete.
+        Some(RangeDelete { is_import: true, .. }) => {
+            base::rare::reached("incremental backup after an import");
+            Ok(Selection::Txn(TxnSelection { start_ts: TimeStamp(1), ..txn }))
+        }
+        Some(RangeDelete { ts, .. }) => {
+            let region = read.region.id;
+            Err(remedy(format!(
+                "a range of region {region} was deleted at {ts}, which an incremental backup cannot hold"
+            )))
+        }
+    }
+}
+
+/// Returns the first removal after `position`, or else an import.
+fn examine(
+    snapshot: &EngineSnapshot,
+    (start, end): (&Bytes, &Bytes),
+    mut position: u64,
+) -> Result<Option<RangeDelete>, ReadError> {
+    let mut import = None;
+    loop {
+        let page = shard::range_deletes_after(snapshot, position)?;
+        for record in page.iter().filter_map(|record| record.within(start, end)) {
+            if !record.is_import {
+                return Ok(Some(record));
+            }
+            import = Some(record);
+        }
+        let Some(last) = page.last() else { return Ok(import) };
+        position = last.ts;
+    }
+}
