@@ -115,7 +115,7 @@ MODULE_ORDER = {
     "service": "config shared types state request raw txn split raft deadlock dispatch backup_file backup import cdc "
     "log_backup metering mirror",
     "server": "config error log_place ident state_file node posted_marks inventory encryption reserve_files "
-    "log_dir coordinator disk_monitor pd gc compare unsafe_recovery log_backup mirror drain upgrade log_repair survey "
+    "log_dir coordinator disk_monitor pd gc compare log_backup mirror unsafe_recovery drain upgrade log_repair survey "
     "settings status control lock_search lock_resolver dispatch shutdown readiness lost_entries startup core_main",
     "perf": "table client load workload server case calibrate suite competitors results scenarios report bench single "
     "versus headline backup",
@@ -155,7 +155,7 @@ UNPLANNED = {
         "gc/range_deletes.rs",
     ),
     ".write_through(": ("state/", "admin/region_size.rs", "maintenance/repair", "gc/range_deletes.rs"),
-    "engine.write(": ("state/", "snapshot/install.rs", "migration/target.rs", "driver/"),
+    "engine.write(": ("state/", "snapshot/install.rs", "migration/target.rs", "admin/destroy_range.rs", "driver/"),
 }
 
 

@@ -10,8 +10,11 @@ const STORED: &str = r#"{"format":1,"record":{"role":"rewinding","next_role":"st
     "peer":{"cluster_id":18446744073709551615,"endpoints":"a:2379"},"awaits_stores":true,"stopped_stores":[4],
     "fence_ms":5,"frontier":6,"checkpoint":7,"pending":[["00ff",""]],"is_first_copy":true,"complete_from":8,
     "readable_from":9,"skipped":[[10,11]],"own_ts":12,"last_commit":13,"promoted_at":14,"opened_at":15,"gc_hold_s":16,
-    "has_tidb":true,"runner":17,"heartbeat":18,"copied_regions":[19,20],"verified_at":21,"verified_schema":"22",
-    "verified_until_s":23,"obstacle":"a lock"}}"#;
+    "has_tidb":true,"runner":17,"heartbeat":18,"copied_regions":[19,20],"verified_at":21,"verified_stores":22,
+    "holes":[{"range":["01","02"],"after":24,"before":25,"is_removal":true}],"removals":[["03",""]],"removals_ts":26,
+    "doubts":[{"cause":"DDL job 1","since":27,"ranges":[["04","06"]],"pending":[["05","06"]],"is_running":true}],
+    "follows_ddl":true,"watched_until":28,"foreign":{"first":29,"last":30},"peer_revision":31,"replay_from":32,
+    "closed_at":33,"verified_ms":34,"verified_until_s":23,"obstacle":"a lock"}}"#;
 
 fn range(start: &[u8], end: &[u8]) -> StoredRange {
     StoredRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }
@@ -32,8 +35,16 @@ fn every_field_of_a_stored_record_is_read_and_written_back() {
 }
 
 #[test]
+fn a_copy_is_complete_up_to_its_oldest_doubt() {
+    let record = MirrorRecord { frontier: 40, ..MirrorRecord::decode(STORED.as_bytes()).expect("valid") };
+    let kinds: Vec<_> = record.notices(0).into_iter().map(|notice| notice.kind).collect();
+    assert_eq!(kinds, ["mirror-copying", "mirror-foreign-commits", "mirror-incomplete"]);
+    assert_eq!((record.complete_at(), MirrorRecord { doubts: Vec::new(), ..record }.complete_at()), (27, 40));
+}
+
+#[test]
 fn missing_fields_are_defaults_and_unknown_ones_are_ignored() {
-    let record = MirrorRecord::decode(br#"{"format":1,"record":{"role":"trial","later":1}}"#);
+    let record = MirrorRecord::decode(br#"{"format":1,"record":{"role":"trial","verified_schema":"22"}}"#);
     assert_eq!(record, Ok(MirrorRecord { role: Trial, ..MirrorRecord::default() }));
 }
 
