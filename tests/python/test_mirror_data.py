@@ -1,7 +1,9 @@
 """Every kind of change of a primary reaches its standby, and `verify` finds and repairs what differs."""
 
 import pytest
+from client.answers import is_empty
 from client.backups import ask, random_pairs, raw_read, raw_write, read, succeeds, within, write
+from client.calls import commit, prewrite, put
 from client.mirrors import two_sites
 from client.patience import wait_for
 from client.protos import kv, sst
@@ -42,6 +44,32 @@ def test_transactions_range_deletes_and_restores_arrive(mirror, tmp_path):
         result = mirror("verify")
         assert (result["keys"], result["differing"]) == (len(saved) + 3, 0)
         assert mirror("status")["verified_at"] == result["frontier"]
+
+
+def test_a_large_range_is_removed_without_a_delete_for_each_key(mirror):
+    source, target = mirror.source, mirror.target
+    write(source, {b"k/%04d" % number: b"v" * 500 for number in range(1000)})
+    with mirror.following():
+        delete_range(source, b"k/", b"k0")
+        write(source, {b"k/0007": b"again"})
+        mirror.catch_up()
+        assert read(target, b"k") == {b"k/0007": b"again"}
+        versions = ask(target, b"k/0008", kv.MvccGetByKeyRequest(key=b"k/0008")).info
+        assert not versions.writes and not versions.values and mirror("verify")["differing"] == 0
+
+
+def test_a_late_commit_is_refused_or_arrives(mirror):
+    source = mirror.source
+    with mirror.following():
+        start, late = source.timestamps(1), source.timestamps(1)
+        mirror.catch_up()
+        assert is_empty(ask(source, b"k1", prewrite(start, put(b"k1"), put(b"k2"))))
+        assert ask(source, b"k1", commit(start, late, b"k1")).error.commit_ts_expired.min_commit_ts > late
+        # A secondary key cannot be refused, since its primary may have committed on another node.
+        assert not ask(source, b"k2", commit(start, late, b"k2")).HasField("error")
+        assert not ask(source, b"k1", commit(start, source.timestamps(1), b"k1")).HasField("error")
+        mirror.catch_up()
+        assert read(mirror.target, b"k") == {b"k1": b"v", b"k2": b"v"}
 
 
 def test_keyspaces_raw_keys_and_their_expiry_arrive(v2):

@@ -5,7 +5,8 @@ import shutil
 import socket
 from contextlib import ExitStack, suppress
 
-from client.backups import COMMAND_SECONDS, read, write
+from client.backups import COMMAND_SECONDS, ask, read, write
+from client.calls import prewrite, put
 from client.mirrors import RECORD_KEY, Commands, Mirror, Site
 from client.patience import wait_for
 from test_mirror_standby import refuses_writes
@@ -49,11 +50,12 @@ def test_the_lost_writes_of_a_killed_primary_are_exported(mirror, tmp_path):
     with mirror.running():
         for site in source, target:
             wait_for("the obstacle", lambda site=site: "is its former primary" in site.record()["obstacle"])
+    assert "accepts no writes" in ask(source, b"k", prewrite(source.timestamps(1), put(b"k"))).errors[0].abort
     assert "--export FILE" in back.error("rewind")
     taken, file = tmp_path / "taken", tmp_path / "lost.jsonl"
     taken.write_text("other writes")
     assert "exists; name a new file" in back.error("rewind", "--export", taken)
-    assert source.record()["role"] == "primary"
+    assert source.record()["role"] == "fenced"
     assert taken.read_text() == "other writes" and read(source, b"k")[b"k/new"] == b"lost"
 
     result = back("rewind", "--export", file)
@@ -83,7 +85,7 @@ def test_a_living_primary_is_replaced_only_by_force(mirror):
     assert "is the primary; name the standby" in back.error("promote")
     assert refuses_writes(mirror.target)
 
-    assert "still responds and accepts writes" in mirror("promote", "--force")["messages"]
+    assert "is fenced, and accepts no more writes" in mirror("promote", "--force")["messages"]
     # The wrong direction would give up the writes of the new primary.
     assert "was promoted" in mirror.error("rewind", "--discard")
     assert "was promoted" in back.error("promote", "--force")
@@ -102,14 +104,32 @@ def test_keys_that_only_a_trial_has_deleted_are_exported(mirror, tmp_path):
     source.kill()
     assert "give them up with --discard" in mirror.only(target).error("promote")
     assert target.record()["role"] == "trial"
+    assert "cannot be taken back to its frontier" in mirror.only(target).error("promote", "--discard")
     for _ in range(2):
-        promoted = mirror.only(target)("promote", "--discard")
+        promoted = mirror.only(target)("promote", "--discard", "--force")
         assert promoted["changed_ranges"] == [[b"k/range/".hex(), b"k/range0".hex()]]
 
     source.restart()
     mirror.reversed()("rewind", "--export", file)
     lines = [json.loads(line) for line in file.read_text().splitlines()]
     assert [(line["type"], line["key"], line["value"]) for line in lines] == [("put", b"k/range/1".hex(), b"1".hex())]
+
+
+def test_a_failed_promotion_waits_until_it_is_cancelled(mirror):
+    target = mirror.target
+    with mirror.following():
+        pass
+    target.node_server.kill()
+    assert "stays as it is" not in mirror.error("promote", "--force", "--retry-timeout", "1s")
+    write(mirror.source, {b"k": b"later"})
+    target.start_node().ready()
+    target.reconnect()
+    with mirror.running():
+        wait_for("the advice", lambda: "cancel it with" in mirror.log.read_text())
+        assert mirror("status")["state"] == "promoting" and refuses_writes(target)
+        assert mirror("rewind")["rewound"]
+        mirror.catch_up()
+        assert read(target, b"k") == {b"k": b"later"}
 
 
 def test_an_interrupted_trial_does_not_become_a_promotion(mirror):

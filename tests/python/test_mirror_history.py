@@ -7,6 +7,7 @@ from client.backups import ask, fails, raw_write, read, succeeds, within, write
 from client.calls import flashback, prepare_flashback, scan
 from client.ctl import Ctl
 from client.mirrors import two_sites
+from client.patience import wait_for
 from client.protos import kv
 
 DESTROYED = {b"k/range/1": b"1"}
@@ -59,18 +60,20 @@ def test_a_primary_that_died_in_a_flashback_is_exported(mirror, tmp_path):
         assert read(source, b"k") == {b"k": b"1"}
 
 
-def test_a_flashback_to_a_skipped_moment_gets_what_a_read_there_gets(mirror):
+def test_a_skipped_moment_is_refused_only_for_the_keys_of_its_gap(mirror):
     write(mirror.source, DESTROYED)
     mirror("start")
     skipped = skip_a_moment(mirror)
+    # The end of a skipped interval is refused for all keys.
+    wait_for("a later timestamp", lambda: mirror.source.timestamps(1) > skipped + (300 << 18))
     with mirror.running():
         mirror.catch_up()
         mirror("switch")
     site, start = mirror.target, mirror.target.timestamps(1)
-    assert values_of(ask(site, b"k", scan(b"k", b"l", skipped)).pairs) == DESTROYED
-    assert is_empty(ask(site, b"k", prepare_flashback(skipped, start, b"k", b"l")))
-    assert is_empty(ask(site, b"k", flashback(skipped, start, site.timestamps(1), b"k", b"l")))
-    assert read(site, b"k") == DESTROYED
+    assert values_of(ask(site, b"k", scan(b"k", b"k/r", skipped)).pairs) == {b"k/done": b"2"}
+    assert "has not copied" in ask(site, b"k", scan(b"k", b"l", skipped)).error.abort
+    assert "has not copied" in ask(site, b"k", prepare_flashback(skipped, start, b"k", b"l")).error
+    assert read(site, b"k") == {b"k/done": b"2"}
 
 
 def switch_after_a_history(mirror):

@@ -75,6 +75,24 @@ def test_a_former_primary_gets_the_commits_that_its_copy_lacks(mirror, command):
     assert "may lack earlier commits" in messages
 
 
+def test_a_primary_that_has_gone_back_does_not_overwrite_its_standby(mirror):
+    source, target = mirror.source, mirror.target
+    with mirror.following():
+        source.save_image()
+        write(source, {b"k": b"1"})
+        for _ in range(3):
+            tell_primary(mirror)
+    source.restore_image()
+    source.restart()
+    with mirror.running():
+        wait_for("the obstacle", lambda: "has gone back in time" in target.record()["obstacle"])
+        assert "give them up with --discard" in mirror.error("rewind")
+        assert read(target, b"k") == {b"k": b"1"}
+        mirror("rewind", "--discard")
+        mirror.catch_up()
+        assert read(target, b"k") == {}
+
+
 def test_only_the_newer_of_two_standbys_is_promoted(mirror):
     source, target = mirror.source, mirror.target
     with mirror.following():

@@ -50,6 +50,28 @@ def test_a_switch_finishes_the_transactions_of_vanished_clients(mirror):
         assert ask(source, b"k3", commit(undecided, undecided + 1, b"k3")).HasField("error")
 
 
+def test_a_commit_that_is_repeated_after_a_switch_succeeds(mirror):
+    source = mirror.source
+    with mirror.following():
+        start = source.timestamps(1)
+        assert is_empty(ask(source, b"k", prewrite(start, put(b"k"))))
+        request = commit(start, source.timestamps(1), b"k")
+        assert not ask(source, b"k", request).HasField("error")
+        mirror("switch")
+        mirror.reversed().catch_up()
+        assert not ask(source, b"k", request).HasField("error")
+        assert ask(source, b"other", prewrite(start, put(b"other"))).errors
+
+
+def test_a_switch_to_a_standby_that_cannot_serve_fences_nothing(mirror):
+    with mirror.following():
+        generation = mirror.source.record()["generation"]
+        mirror.target.node_server.kill()
+        assert "cannot take over" in mirror.error("switch", "--timeout", "60s", "--retry-timeout", "1s")
+    assert mirror.source.record()["generation"] == generation
+    write(mirror.source, {b"k": b"v"})
+
+
 def test_a_switch_without_a_running_mirror_leaves_the_primary_open(mirror):
     with mirror.following():
         pass

@@ -1,4 +1,4 @@
-"""The lag, the cost, the switch and the first copy of a mirror between two Basalt clusters."""
+"""The lag, the cost, the switch, the first copy, a backlog and a dropped table of a mirror between Basalt clusters."""
 
 import argparse
 import json
@@ -31,6 +31,7 @@ SAMPLE_SECONDS = 0.02
 COPY_SECONDS = 3600
 MEMORY_FACTOR = 10
 TURN_SECONDS = 1
+DROP_REGION_ROWS = 500_000
 CPUS = sorted(os.sched_getaffinity(0))
 PRIMARY_CPUS, STANDBY_CPUS = CPUS[: (len(CPUS) + 1) // 2], CPUS[len(CPUS) // 2 :]
 
@@ -234,8 +235,53 @@ def memory(args):
             print(f"copy of about {megabytes} MB: {seconds:.1f} s; `mirror run` has {peak} MiB at most", flush=True)
 
 
+def backlog(args):
+    """A former primary exports its lost commits."""
+    for megabytes in args.backlog_mb, MEMORY_FACTOR * args.backlog_mb:
+        with cluster(1) as source, cluster(1) as target, tempfile.TemporaryDirectory() as place:
+            with mirror(source, target):
+                pass
+            for batch in range(megabytes):
+                puts = (calls.put(b"%06d-%03d" % (batch, row), os.urandom(4000)) for row in range(250))
+                request = calls.prewrite(source.cluster.timestamps(1), *puts, try_one_pc=True)
+                assert not source.ask(request.primary_lock, request).errors
+            succeeds(None, *words("promote", source, target), "--force")
+            before = nodes_cpu(source)
+            command = [binary(), *words("rewind", target, source), "--export", Path(place) / "lost"]
+            with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+                _, status, used = os.wait4(process.pid, 0)
+            with (Path(place) / "lost").open() as lost:
+                assert status == 0 and sum(1 for _ in lost) == 250 * megabytes
+            own, node, peak = used.ru_utime + used.ru_stime, nodes_cpu(source) - before, used.ru_maxrss >> 10
+            print(f"{megabytes} MB: CPU seconds {own:.2f} of the command, {node:.2f} of the node; {peak} MiB at most")
+
+
+def drop(args):
+    """Each table of `large_node` has two keys for a row."""
+    prefixes = [large_node.table_prefix(table + 1) for table in range(args.drop_rows // DROP_REGION_ROWS)]
+    with cluster(1) as source, cluster(1) as target, ThreadPoolExecutor() as pool:
+        large_node.load(source, prefixes, DROP_REGION_ROWS)
+        with mirror(source, target):
+
+            def highest_lag():
+                end, ages = time.monotonic() + args.seconds, []
+                while time.monotonic() < end:
+                    ages.append(age(record(target)["frontier"]))
+                    time.sleep(SAMPLE_SECONDS)
+                return max(ages)
+
+            time.sleep(args.seconds)
+            wait_until_current(source, target)
+            request = kv.UnsafeDestroyRangeRequest(start_key=prefixes[0], end_key=b"u")
+            before, during = highest_lag(), pool.submit(highest_lag)
+            assert not source.ask(b"", request).error
+            wait_until_current(source, target)
+            print(f"highest lag: {before:.2f} s before, {during.result():.2f} s while {args.drop_rows} rows are dropped")
+            assert succeeds(None, *words("verify", source, target))["keys"] == 0
+
+
 def main():
-    parts = {part.__name__: part for part in (lag, cpu, switch, copy, memory)}
+    parts = {part.__name__: part for part in (lag, cpu, switch, copy, memory, backlog, drop)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--only", default=",".join(parts), help="the parts to run, separated by commas")
     for flag, default, meaning in (
@@ -247,6 +293,8 @@ def main():
         ("--copy-mb", 720, "size of the data for copy"),
         ("--copies", 2, "pairs of a restore and a copy"),
         ("--memory-mb", 216, "the smaller size for memory, which needs eight regions to fill the copy's buffers"),
+        ("--backlog-mb", 128, "the smaller size for backlog"),
+        ("--drop-rows", 10_000_000, "rows of the dropped table"),
         ("--region-mb", 24, "size of a region for copy and memory, in steps of 3"),
     ):
         parser.add_argument(flag, type=int, default=default, help=meaning)

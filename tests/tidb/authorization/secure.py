@@ -1,14 +1,12 @@
 """A cluster with mutual TLS and authorization, in which each program has a certificate of its own."""
 
 import json
-import ssl
 import subprocess
-import urllib.request
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from harness.cluster import Cluster, Layout
+from harness.cluster import Cluster, Layout, http
 from harness.process import HOST, Failure, Process
 
 ROLES = {"tidb": ["tidb"], "br": ["tidb", "backup"], "ticdc": ["cdc"], "backup": ["backup"], "monitor": ["monitor"]}
@@ -61,13 +59,7 @@ class SecureCluster(Cluster):
 
     def https(self, port: int, path: str, body: object = None) -> bytes:
         """A GET as `admin`, or with `body` a POST of it as JSON."""
-        ca, certificate, key = self.files("admin")
-        context = ssl.create_default_context(cafile=ca)
-        context.load_cert_chain(certificate, key)
-        handlers = urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
-        data = None if body is None else json.dumps(body).encode()
-        with urllib.request.build_opener(*handlers).open(f"https://{HOST}:{port}{path}", data, timeout=30) as response:
-            return bytes(response.read())
+        return http(port, path, body, self.files("admin"))
 
     def pd(self, path: str, body: object = None) -> Any:
         return json.loads(self.https(self.pd_ports[0], f"/pd/api/v1/{path}", body))

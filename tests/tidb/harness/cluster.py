@@ -3,9 +3,10 @@
 import json
 import os
 import shutil
+import ssl
 import tempfile
 import urllib.request
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -47,11 +48,14 @@ def tidb_program(name: str) -> Path:
     return Path(os.environ["BASALT_TIDB"]) / name
 
 
-def http(port: int, path: str, body: object = None) -> bytes:
-    """A GET, or with `body` a POST of it as JSON. It uses no proxy."""
-    data = None if body is None else json.dumps(body).encode()
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with opener.open(f"http://{HOST}:{port}{path}", data, timeout=30) as response:
+def http(port: int, path: str, body: object = None, tls_files: Sequence[Path] = ()) -> bytes:
+    """A GET, or with `body` a POST of it as JSON. It uses no proxy. `tls_files` are a CA, a certificate and its key."""
+    data, context = None if body is None else json.dumps(body).encode(), None
+    if tls_files:
+        context = ssl.create_default_context(cafile=tls_files[0])
+        context.load_cert_chain(tls_files[1], tls_files[2])
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
+    with opener.open(f"{'https' if context else 'http'}://{HOST}:{port}{path}", data, timeout=30) as response:
         return bytes(response.read())
 
 

@@ -21,7 +21,7 @@ SCENARIOS = BETWEEN_BASALTS | WITH_TIKV
 
 
 def parse_options() -> argparse.Namespace:
-    parser = cli.parser("mirror", __doc__ + " Only the scenario `bank` has more than one node and PD member a side.")
+    parser = cli.parser("mirror", __doc__ + " Only `bank`, and the TiKV of `tikv_sql`, have several nodes.")
     parser.prog = "scripts/mirror.sh"
     add = parser.add_argument
     add("scenarios", nargs="*", help=f"any of {', '.join(SCENARIOS)}; by default, those with TiKV or those without")

@@ -8,7 +8,7 @@ from harness.cluster import Cluster
 from harness.process import Failure, Process, wait_until
 from workloads.checks import expect
 
-from .clusters import go_program
+from .clusters import go_program, tls_files
 from .pair import COMMAND_SECONDS, Pair
 
 PROGRESS_SECONDS = 300
@@ -18,8 +18,8 @@ KINDS_OF_COMMIT = {(protocol, locks) for protocol in ("2pc", "async_commit", "1p
 
 
 def _client(pair: Pair, cluster: Cluster, action: str, *arguments: object) -> Process:
-    command = [go_program("mirror"), f"-keyspace={pair.keyspace}", cluster.pd_addresses, action, *arguments]
-    return pair.process(action, command)
+    flags = f"-keyspace={pair.keyspace}", f"-tls={','.join(map(str, tls_files(cluster)))}"
+    return pair.process(action, [go_program("mirror"), *flags, cluster.pd_addresses, action, *arguments])
 
 
 def act(pair: Pair, cluster: Cluster, action: str, *arguments: object) -> None:

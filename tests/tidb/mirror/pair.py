@@ -14,7 +14,7 @@ from harness.cluster import Cluster, Layout, running
 from harness.process import Failure, Process, wait_until
 from workloads.checks import expect
 
-from .clusters import KEYSPACE, STORAGE, FarCluster, TikvCluster
+from .clusters import KEYSPACE, STORAGE, FarCluster, TikvCluster, tls_files
 
 COMMAND_SECONDS = 1800
 CATCH_UP_SECONDS = 1800
@@ -54,7 +54,10 @@ class Pair(ExitStack):
 
     def command(self, verb: str, *flags: str) -> Process:
         command = [self.primary.layout.basalt, "mirror", verb, "--json", *flags]
-        return self.process(verb, [*command, "--from", self.primary.pd_addresses, "--to", self.standby.pd_addresses])
+        for side, cluster in ("from", self.primary), ("to", self.standby):
+            files = zip(("cacert", "cert", "key"), tls_files(cluster), strict=False)
+            command += [f"--{side}={cluster.pd_addresses}", *(f"--{side}-{flag}={path}" for flag, path in files)]
+        return self.process(verb, command)
 
     def call(self, verb: str, *flags: str) -> Any:
         command = self.command(verb, *flags)
@@ -146,6 +149,7 @@ def paired(layout: Layout, options: Namespace, has_tikv: bool = False, api: str 
     near_kind = partial(TikvCluster, server=options.tikv_server, api=api) if has_tikv else Cluster
     far_kind = partial(FarCluster, round_trip_ms=options.round_trip_ms)
     with ExitStack() as stack:
-        near, far = (stack.enter_context(running(layout, kind=kind)) for kind in (near_kind, far_kind))
+        near = stack.enter_context(running(layout, kind=near_kind))
+        far = stack.enter_context(running(replace(layout, nodes=1) if has_tikv else layout, kind=far_kind))
         yield stack.enter_context(Pair(near, far, KEYSPACE if api == "V2" else ""))
         far.check_link()

@@ -33,8 +33,13 @@ def _change_schema(pair: Pair, database: Database, index: str, scrap: str) -> No
         session.execute(f"alter table kept_{scrap} modify column number varchar(10)")
         table_id = session.value(f"select tidb_table_id from information_schema.tables where table_name = '{scrap}'")
         session.execute(f"drop table {scrap}")
-    # TiDB's GC worker would wait for ten minutes.
+    # These are the steps of TiDB's GC worker, which would wait for ten minutes.
     act(pair, pair.primary, "destroy-table", table_id)
+    with pair.primary.session("mysql") as session:
+        ranges = f"from gc_delete_range where start_key = '74{2**63 + int(table_id):x}'"
+        expect("the ranges that GC must destroy", session.value(f"select count(*) {ranges}"), "1")
+        session.execute(f"insert into gc_delete_range_done select * {ranges}")
+        session.execute(f"delete {ranges}")
     pair.note(f"added the index {index}, modified a column, and dropped the table {scrap}")
 
 
@@ -69,30 +74,12 @@ def _trial(pair: Pair, database: Database) -> None:
     pair.verify()
 
 
-def _repair(pair: Pair, database: Database) -> None:
-    """TiKV's feed has omitted the index, the rewritten rows and the removal of the table."""
-    differing = pair.differing_keys()
-    repaired = pair.verify_for_switch()
-    # The running transactions may change some entries of the index in between.
-    if min(differing, repaired) <= 2 * SCRAP_ROWS:
-        raise Failure(f"of the omitted changes, {differing} keys were found and {repaired} repaired")
-    with pair.primary.session(database.name) as session:
-        session.execute("create table afterthought (id int primary key)")
-    pair.expect_refusal("schema has changed", "switch", "--clients-stopped")
-    expect("the repaired keys", pair.verify_for_switch(), 0)
-
-
 def _switch(pair: Pair, database: Database, index: str, scrap: str) -> None:
     former = pair.primary
     leaves_tikv = pair.has_tikv and index == "first"
     with database.in_use(former):
         _change_schema(pair, database, index, scrap)
-        if leaves_tikv:
-            _repair(pair, database)
-        elif pair.has_tikv:
-            expect("the repaired keys", pair.verify_for_switch(), 0)
-        else:
-            pair.verify()
+        pair.verify(*(["--for-switch"] if pair.has_tikv else []))
     progress = database.progress(former)
     if leaves_tikv:
         former.tidb.stop()
@@ -128,5 +115,6 @@ def between_basalts(layout: Layout, options: Namespace) -> None:
 
 
 def with_tikv(layout: Layout, options: Namespace) -> None:
-    with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True) as pair:
+    """Three TiKV nodes under TLS. No step repairs anything."""
+    with paired(replace(layout, nodes=3, pds=1), options, has_tikv=True) as pair:
         _there_and_back(pair, options)

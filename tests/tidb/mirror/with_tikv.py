@@ -1,5 +1,6 @@
 """client-go between a real TiKV and Basalt."""
 
+import json
 from argparse import Namespace
 from dataclasses import replace
 
@@ -65,10 +66,15 @@ def _there_and_back(pair: Pair) -> None:
     act(pair, tikv, "count", 0)
     # A forgotten client of the standby.
     act(pair, tikv, "fill")
-    pair.expect_refusal("needs a clean comparison", "switch")
     for load in raw:
         load.stop()
-    expect("the repaired keys", pair.verify_for_switch(), kinds_of_keys * SPARE_KEYS)
+    pair.expect_refusal("may have their only copy", "verify", "--repair")
+    pair.expect_refusal("another client has committed", "status")
+    pair.expect_refusal("another client has written", "switch")
+    export = pair.directory / "foreign.jsonl"
+    repaired = pair.call("verify", "--repair", "--for-switch", "--export", str(export))["repaired"]
+    saved = {json.loads(line)["key"] for line in export.read_text().splitlines()}
+    expect("the repaired and the saved keys", [repaired, len(saved)], [kinds_of_keys * SPARE_KEYS] * 2)
     raw = connect_raw()
     switched_at = pair.switch()
     for load in books.load, *raw:
@@ -126,20 +132,18 @@ def tikv_lost(layout: Layout, options: Namespace) -> None:
 
 
 def basalt_lost(layout: Layout, options: Namespace) -> None:
-    """An empty TiKV gets a first copy, and is promoted. It has whole transactions only if the clients had stopped."""
+    """An empty TiKV gets a first copy, and is promoted. Basalt and the mirror die under load."""
     with paired(replace(layout, nodes=1, pds=1), options, has_tikv=True) as pair:
         pair.swap()
         books = Bank(pair)
         pair.start()
         _kill_and_restart_node(pair, pair.standby, books)
-        books.load.stop()
-        pair.catch_up()
-        for server in pair.primary.pds + pair.primary.nodes:
-            server.kill()
-        pair.expect_refusal("add --force", "promote")
-        frontier = pair.call("promote", "--force")["frontier"]
+        for process in pair.runner, *pair.primary.pds, *pair.primary.nodes:
+            process.kill()
+        books.load.kill()
+        frontier = pair.call("promote")["frontier"]
         pair.swap()
-        expect("the lost transfers", books.follow_promotion(frontier), 0)
+        pair.note(f"the promotion has lost {books.follow_promotion(frontier)} transfers after its frontier")
         books.load.stop()
         books.check(pair.primary)
 

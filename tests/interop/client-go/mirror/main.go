@@ -35,6 +35,7 @@ import (
 
 	"github.com/pingcap/kvproto/pkg/kvrpcpb"
 	"github.com/pingcap/log"
+	"github.com/tikv/client-go/v2/config"
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/txnkv"
 )
@@ -69,9 +70,13 @@ func connect(pd []string, keyspace string, isRaw bool) (c clients) {
 
 func main() {
 	keyspace := flag.String("keyspace", "", "use API V2, and this keyspace")
+	tls := flag.String("tls", "", "the files of a CA, a certificate and its key, separated by commas")
 	flag.Parse()
+	if files := strings.Split(*tls, ","); len(files) == 3 {
+		config.UpdateGlobal(func(c *config.Config) { c.Security = config.NewSecurity(files[0], files[1], files[2], nil) })
+	}
 	if flag.NArg() < 2 {
-		check.Fail("usage: mirror [-keyspace NAME] PD_ADDRESSES ACTION [ARGUMENT...]")
+		check.Fail("usage: mirror [-keyspace NAME] [-tls FILES] PD_ADDRESSES ACTION [ARGUMENT...]")
 	}
 	// The etcd client inside client-go logs each retry to stderr.
 	os.Setenv("ETCD_CLIENT_DEBUG", "error")
