@@ -123,14 +123,17 @@ def test_a_client_that_does_not_read_loses_only_its_own_subscription(cluster, ke
     wait_for("the end of both", lambda: cluster.stores[0].metric("basalt_cdc_subscriptions") == 0)
 
 
-def test_a_checkpoint_that_gc_has_passed_is_refused(cluster, client, key):
-    committed(client, 9, 10, {key: b"old"})
-    committed(client, 19, 20, {key: b"new"})
-    cluster.pd.UpdateGCSafePoint(pdpb.UpdateGCSafePointRequest(header=cluster.header, safe_point=30))
-    wait_for("a sweep", lambda: len(records(client, key)) == 1)
-    with closing(Feed(cluster, key, 5)) as feed:
-        assert feed.read() == "compatibility"
-    assert "GC has passed" in Ctl(cluster.pd_address, "--txn").error("watch", "--from", "5")
+def test_a_checkpoint_that_gc_has_passed_is_refused(start, key):
+    # These commits would be late on a node that has served a feed.
+    with start("cdc-gc") as cluster:
+        client = cluster.client(key)
+        committed(client, 9, 10, {key: b"old"})
+        committed(client, 19, 20, {key: b"new"})
+        cluster.pd.UpdateGCSafePoint(pdpb.UpdateGCSafePointRequest(header=cluster.header, safe_point=30))
+        wait_for("a sweep", lambda: len(records(client, key)) == 1)
+        with closing(Feed(cluster, key, 5)) as feed:
+            assert feed.read() == "compatibility"
+        assert "GC has passed" in Ctl(cluster.pd_address, "--txn").error("watch", "--from", "5")
 
 
 def test_a_scan_respects_the_tombstones_of_the_ssts_that_it_skips(start):

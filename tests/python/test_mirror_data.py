@@ -61,15 +61,21 @@ def test_a_large_range_is_removed_without_a_delete_for_each_key(mirror):
 def test_a_late_commit_is_refused_or_arrives(mirror):
     source = mirror.source
     with mirror.following():
-        start, late = source.timestamps(1), source.timestamps(1)
+        refused, accepted, late = (source.timestamps(1) for _ in range(3))
+        assert is_empty(ask(source, b"k1", prewrite(accepted, put(b"k1"))))
+        committed_at = source.timestamps(1)
+        assert not ask(source, b"k1", commit(accepted, committed_at, b"k1")).HasField("error")
         mirror.catch_up()
-        assert is_empty(ask(source, b"k1", prewrite(start, put(b"k1"), put(b"k2"))))
-        assert ask(source, b"k1", commit(start, late, b"k1")).error.commit_ts_expired.min_commit_ts > late
-        # A secondary key cannot be refused, since its primary may have committed on another node.
-        assert not ask(source, b"k2", commit(start, late, b"k2")).HasField("error")
-        assert not ask(source, b"k1", commit(start, source.timestamps(1), b"k1")).HasField("error")
+        assert is_empty(ask(source, b"k3", prewrite(refused, put(b"k3"))))
+        assert ask(source, b"k3", commit(refused, late, b"k3")).error.commit_ts_expired.min_commit_ts > late
+        assert not ask(source, b"k3", commit(refused, source.timestamps(1), b"k3")).HasField("error")
+        # A secondary key must follow its primary.
+        request = prewrite(accepted, put(b"k2"))
+        request.primary_lock = b"k1"
+        assert is_empty(ask(source, b"k2", request))
+        assert not ask(source, b"k2", commit(accepted, committed_at, b"k2")).HasField("error")
         mirror.catch_up()
-        assert read(mirror.target, b"k") == {b"k1": b"v", b"k2": b"v"}
+        assert read(mirror.target, b"k") == dict.fromkeys([b"k1", b"k2", b"k3"], b"v")
 
 
 def test_keyspaces_raw_keys_and_their_expiry_arrive(v2):

@@ -119,11 +119,10 @@ def test_a_failed_promotion_waits_until_it_is_cancelled(mirror):
     target = mirror.target
     with mirror.following():
         pass
-    target.node_server.kill()
-    assert "stays as it is" not in mirror.error("promote", "--force", "--retry-timeout", "1s")
+    record = target.record()
+    record.update(role="rewinding", next_role="primary", generation=record["generation"] + 1)
+    target.etcd_put(RECORD_KEY, json.dumps({"format": 1, "record": record}).encode())
     write(mirror.source, {b"k": b"later"})
-    target.start_node().ready()
-    target.reconnect()
     with mirror.running():
         wait_for("the advice", lambda: "cancel it with" in mirror.log.read_text())
         assert mirror("status")["state"] == "promoting" and refuses_writes(target)

@@ -42,8 +42,9 @@ def test_a_node_gives_its_saved_role_of_format_1_to_a_pd_that_lacks_it(site):
     site.kill()
     (site.root / "node" / "mirror-role.json").write_bytes(ROLE)
     site.restart()
-    # The progress is not trusted.
+    # The progress is not trusted, and no comparison depends on TiDB's schema version.
     expected = {**json.loads(ROLE)["state"], "frontier": 0, "checkpoint": 0, "verified_at": 0}
+    del expected["verified_schema"]
     record = site.record()
     assert {name: record[name] for name in expected} == expected
     assert refuses_writes(site)

@@ -64,10 +64,14 @@ def test_a_commit_that_is_repeated_after_a_switch_succeeds(mirror):
 
 
 def test_a_switch_to_a_standby_that_cannot_serve_fences_nothing(mirror):
+    target = mirror.target
     with mirror.following():
-        generation = mirror.source.record()["generation"]
-        mirror.target.node_server.kill()
-        assert "cannot take over" in mirror.error("switch", "--timeout", "60s", "--retry-timeout", "1s")
+        generation, config = mirror.source.record()["generation"], target.root / "node.toml"
+        target.node_server.kill()
+        config.write_text(config.read_text().replace("space = 0", 'space = "1GiB"\nraftstore.capacity = "1GiB"'))
+        target.start_node().ready()
+        wait_for("a full disk", lambda: "full" in target.ctl.run("health").stdout)
+        assert "cannot take over" in mirror.error("switch", "--timeout", "60s")
     assert mirror.source.record()["generation"] == generation
     write(mirror.source, {b"k": b"v"})
 

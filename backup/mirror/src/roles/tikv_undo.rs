@@ -30,6 +30,8 @@ pub(super) async fn undo(side: &Side, record: &MirrorRecord) -> Result<Rewound> 
     }
     // No transaction of an earlier generation commits above this, and all of this one do.
     let last = side.timestamp().await? + TimeStamp::from_millis(COMMIT_WINDOW.as_millis() as u64).0;
+    // `basalt pd` keeps a standby's timestamps below its frontier, unless reads there are refused.
+    side.update(record, |record| MirrorRecord { readable_from: last, ..record }).await?;
     while side.timestamp().await? <= last {
         executor::sleep(COMMIT_WINDOW / 4).await;
     }
