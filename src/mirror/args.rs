@@ -96,6 +96,9 @@ pub(super) struct SwitchArgs {
     /// Confirm that no client can write to --from. A TiKV needs this, because it cannot refuse writes.
     #[arg(long)]
     pub(super) clients_stopped: bool,
+    /// Confirm that no client of TiKV has deleted a range since `verify`. Needed if that took longer than --timeout.
+    #[arg(long, requires = "clients_stopped")]
+    pub(super) no_range_deletes: bool,
     #[command(flatten)]
     pub(super) stopped: StoppedStores,
 }

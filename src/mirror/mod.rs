@@ -109,6 +109,7 @@ async fn switch(sides: [&Side; 2], args: &SwitchArgs, display: &Display) -> Resu
         timeout: args.timeout.unwrap_or(if has_tikv { TIKV_SWITCH_TIMEOUT } else { SWITCH_TIMEOUT }),
         stopped_stores: args.stopped.ids.clone(),
         are_clients_stopped: args.clients_stopped,
+        has_no_range_deletes: args.no_range_deletes,
     };
     Ok(report::switched(sides, &mirror::switch(sides, &options, display).await?))
 }

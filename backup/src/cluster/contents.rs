@@ -90,7 +90,11 @@ impl Cluster {
         for range in scope.readable_parts(&scope.range) {
             let visit = async |region: &Region, stored: &KeyRange| match scope.mode {
                 Mode::Txn => self.has_txn_keys(region, (&range, stored), ts).await,
-                Mode::Raw => self.has_raw_keys(region, &range, cf, depth).await,
+                // TiKV refuses a raw scan that starts before its region.
+                Mode::Raw => match if scope.is_versioned() { stored.user_keys() } else { Some(stored.clone()) } {
+                    Some(part) => self.has_raw_keys(region, &part, cf, depth).await,
+                    None => Ok(false),
+                },
             };
             if self.any_region("look for keys", scope.stored(&range), visit).await? {
                 return Ok(true);

@@ -29,6 +29,8 @@ pub struct SwitchOptions {
     pub stopped_stores: Vec<u64>,
     /// Whether the operator has cut the clients off from a primary that runs TiKV.
     pub are_clients_stopped: bool,
+    /// Whether the operator knows that none of them has deleted a range since the last comparison.
+    pub has_no_range_deletes: bool,
 }
 
 /// A finished switch.
@@ -115,15 +117,18 @@ async fn check(pair: &Pair<'_>, options: &SwitchOptions, progress: &dyn Progress
     Box::pin(Pair::check_sizes(pair.sides)).await.map_err(refusal)?;
     Box::pin(target.probe(progress)).await.map_err(refusal)?;
     // A range delete leaves no trace in TiKV's feed, so only another comparison can find one.
-    if source.is_tikv && Duration::from_millis(standby.verified_ms) < options.timeout {
+    if (source.is_tikv || target.is_tikv) && Duration::from_millis(standby.verified_ms) < options.timeout {
         let differing =
             verify(pair.sides, (&Options::default(), &VerifyOptions::default()), None, progress).await?.differing;
         if differing > 0 {
             return Err(needs_comparison(&format!("{differing} keys differ since the last one")));
         }
-    } else if source.is_tikv {
-        let moment = backup::Moment(standby.verified_at);
-        progress.note(&format!("warning: a range delete on {source} after the comparison at {moment} goes unnoticed"));
+    } else if source.is_tikv && !options.has_no_range_deletes {
+        let (moment, seconds) = (backup::Moment(standby.verified_at), standby.verified_ms.div_ceil(1000));
+        return Err(Error::Refused(format!(
+            "only a comparison finds a range delete on {source}, and that takes {seconds} s; raise --timeout above that, \
+             or add --no-range-deletes if no client has deleted a range since {moment}"
+        )));
     }
     Box::pin(pd_state::copy(source, target))
         .await?

@@ -97,7 +97,12 @@ impl Operator {
 
     fn switch_options(&self) -> SwitchOptions {
         let seconds = if self.tikv.is_some() { 20 } else { [2, 10][below(2) as usize] };
-        SwitchOptions { timeout: Duration::from_secs(seconds), stopped_stores: Vec::new(), are_clients_stopped: true }
+        SwitchOptions {
+            timeout: Duration::from_secs(seconds),
+            stopped_stores: Vec::new(),
+            are_clients_stopped: true,
+            has_no_range_deletes: true,
+        }
     }
 
     async fn switch(&self, roles: [usize; 2]) {
