@@ -36,7 +36,7 @@ pub enum Error {
     BothModes,
     #[error("the range holds no {0} data, but only {other} data; change or omit --mode", other = .0.other())]
     WrongMode(Mode),
-    #[error("store {store} failed: {cause}; remove the cause, and run the same command again")]
+    #[error("store {store} failed: {cause}{}", remedy_of_store(cause))]
     Store { store: u64, cause: String },
     #[error(
         "{0}, which a node wrote, is not visible to this command; every node and the command must share the storage"
@@ -146,4 +146,9 @@ fn lines(damages: &[Damage]) -> String {
 
 fn rest_of_log(last: &Option<Moment>) -> String {
     last.map_or("no moment can be restored".into(), |last| format!("restore to {last} at the latest"))
+}
+
+/// No repetition helps where a store asks for another backup.
+fn remedy_of_store(cause: &str) -> &'static str {
+    if cause.contains("make a full backup") { "" } else { "; remove the cause, and run the same command again" }
 }

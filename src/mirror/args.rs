@@ -77,7 +77,7 @@ pub(super) struct VerifyArgs {
     /// Save those keys although a cluster is encrypted at rest. The file has them in plain text.
     #[arg(long, requires = "export")]
     pub(super) allow_plaintext: bool,
-    /// Repair without a file although the standby may have the only copy: it runs TiKV, or the primary has lost data.
+    /// Repair without a file although the standby may have the only copy of some keys.
     #[arg(long, requires = "repair", conflicts_with = "export")]
     pub(super) discard: bool,
     /// Make the result count for a switch from or to TiKV, which refuses imports meanwhile.

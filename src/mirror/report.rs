@@ -66,7 +66,7 @@ pub(super) fn compared(result: &Comparison, has_repaired: bool, exported: Option
     } else if has_repaired {
         "something keeps changing them past the mirror"
     } else {
-        "add --repair to give it the primary's keys, but back it up first if the primary may have lost data"
+        "add --repair to give it the primary's keys"
     };
     let failure = (*differing > 0).then(|| format!("{differing} keys differ on the standby; {remedy}"));
     let failure = failure.or(foreign.map(|foreign| describe_foreign(&foreign)));

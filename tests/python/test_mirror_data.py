@@ -1,5 +1,7 @@
 """Every kind of change of a primary reaches its standby, and `verify` finds and repairs what differs."""
 
+import json
+
 import pytest
 from client.answers import is_empty
 from client.backups import ask, random_pairs, raw_read, raw_write, read, succeeds, within, write
@@ -130,7 +132,7 @@ def test_keyspaces_raw_keys_and_their_expiry_arrive(v2):
         ] * 2
 
 
-def test_verify_names_the_differences_and_repairs_them(mirror):
+def test_verify_names_the_differences_and_repairs_them(mirror, tmp_path):
     # Two rows with the same change keep an XOR of checksums.
     data = {b"k/missing": b"1", b"k/order1": b"open", b"k/order2": b"open", b"k/same": b"1"}
     write(mirror.source, data)
@@ -149,7 +151,11 @@ def test_verify_names_the_differences_and_repairs_them(mirror):
         }
         assert mirror("status")["verified_at"] == 0
 
-        result = mirror("verify", "--repair")
+        assert mirror.failed_result("verify", "--repair")["repaired"] == 0
+        result = mirror("verify", "--repair", "--export", tmp_path / "saved")
         assert (result["differing"], result["repaired"]) == (0, 4)
+        saved = [json.loads(line) for line in (tmp_path / "saved").read_text().splitlines()]
+        values = {bytes.fromhex(line["key"]): bytes.fromhex(line["value"]) for line in saved if line["type"] == "put"}
+        assert values == {b"k/extra": b"1", b"k/order1": b"paid", b"k/order2": b"paid"}
         mirror.catch_up()
         assert read(mirror.target, b"k") == read(mirror.source, b"k") == data

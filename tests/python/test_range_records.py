@@ -1,10 +1,12 @@
 """Incremental backups and watches learn of the changes that leave no row."""
 
+import json
 import os
 
 import pytest
 from client.backups import ask, fails, read, succeeds, within, write
 from client.cluster import CALL_SECONDS
+from client.ctl import Ctl
 from client.protos import ImportStub, kv, sst
 from test_range_deletes import delete_range, watch
 
@@ -61,3 +63,19 @@ def test_a_watch_names_the_ranges_of_imports_and_destructions(cluster):
     lines = watch(cluster, since, "--txn", "w/", "w0")
     found = [(kind, one["start_key"], one["end_key"]) for line in lines for kind, one in line.items() if "_range" in kind]
     assert found == [("import_range", "w/1", "w/3\\x00"), ("destroy_range", "w/5", "w0")]
+
+
+@pytest.mark.parametrize("remove", [delete_range, destroy_range])
+def test_copies_of_a_moment_before_a_removal_say_what_they_lack(cluster, tmp_path, remove):
+    prefix, since = f"past-{remove.__name__}/", cluster.timestamps(1)
+    write(cluster, {f"{prefix}{number}".encode(): b"v" for number in (1, 5)})
+    moment = cluster.timestamps(1)
+    remove(cluster, f"{prefix}0".encode(), f"{prefix}3".encode())
+    words = "backup", "--mode", "txn", *within(prefix.encode()), "--storage", tmp_path
+    assert "with all its earlier versions" in fails(cluster, *words, "--backup-ts", moment)
+
+    output = Ctl(cluster.pd_address, "--txn")("watch", f"--from={since}", f"--until={moment}", prefix, prefix + "9")
+    lines = [json.loads(line) for line in output.splitlines()]
+    assert [line["key"] for line in lines if "key" in line] == [f"{prefix}5"]
+    assert [line["incomplete_range"]["end_key"] for line in lines if "incomplete_range" in line] == [f"{prefix}3"]
+    assert [line.get("resolved_ts") for line in lines].index(str(moment)) == len(lines) - 1

@@ -50,3 +50,7 @@ pub use uploader::{Uploaded, Uploader};
 
 /// The gRPC metadata key with which a `Backup` call asks for responses with an empty range while its files grow.
 pub const BACKUP_PROGRESS_KEY: &str = "basalt-progress";
+
+/// The gRPC metadata key with which a full `Backup` asks to fail if a range was removed after its timestamp. The value
+/// `true` counts destructions too.
+pub const BACKUP_INTACT_KEY: &str = "basalt-intact";

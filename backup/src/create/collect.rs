@@ -148,6 +148,11 @@ impl Collector<'_> {
             let mut context = CallContext::default();
             context.metadata.push(external_storage::BACKUP_PROGRESS_KEY, "1");
             context.metadata.push(mvcc::backup::RAW_ONLY_KEY, "1");
+            if self.run.options.backup_ts.is_some() {
+                // TiDB destroys only the tables that were dropped before its safe point, and so before this timestamp.
+                let has_tidb = self.run.cluster.pd.has_tidb().await.unwrap_or(false);
+                context.metadata.push(external_storage::BACKUP_INTACT_KEY, if has_tidb { "false" } else { "true" });
+            }
             Ok(client.backup(context, &request).await?)
         };
         let mut responses = match call.await {

@@ -55,7 +55,7 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
         sort_bytes: (args.sort_memory as usize) << 20,
         extras: Extras { range_deletes: true, ..Extras::default() },
     };
-    let result = watch.follow(ChangeFeed::new(&session.stores, options), until).await;
+    let result = watch.follow(ChangeFeed::new(&session.stores, options), (until, now)).await;
     watch.hold.release(checkpoint).await;
     result
 }
@@ -70,14 +70,17 @@ struct Watch<'a> {
 }
 
 impl Watch<'_> {
-    async fn follow(&self, mut feed: ChangeFeed<'_>, until: u64) -> Result<()> {
+    async fn follow(&self, mut feed: ChangeFeed<'_>, (until, now): (u64, u64)) -> Result<()> {
         let mut position = feed.resolved();
         self.hold.renew(position).await?;
         let (mut reported, mut reported_at) = (position, executor::clocks().boottime);
         let start = position;
+        // A removal between `until` and now may have taken earlier changes, so the last line waits for the present.
+        let end = until.max(now);
         while position < until && !self.keys.console.is_closed() {
             let mut changes = feed.next().await?;
-            changes.retain(|change| change.commit_ts <= until);
+            let is_incomplete = |change: &Change| change.range.as_ref().is_some_and(|range| range.is_incomplete);
+            changes.retain(|change| change.commit_ts <= until || is_incomplete(change));
             let is_due = executor::clocks().boottime.since(reported_at) >= REPORT_INTERVAL;
             // The nodes check only a transactional feed against GC.
             let may_be_overtaken = !self.hold.is_held() && self.session.scope.mode == Mode::Raw;
@@ -91,12 +94,13 @@ impl Watch<'_> {
                 }
                 (reported, reported_at) = (feed.resolved(), executor::clocks().boottime);
             }
-            let is_first = std::mem::replace(&mut position, feed.resolved().min(until)) == start;
+            let reached = if feed.resolved() < end { feed.resolved().min(until - 1) } else { until };
+            let is_first = std::mem::replace(&mut position, reached) == start;
             // Until all stores have advanced the feed, a raw write may get a cached timestamp below its start.
             if !changes.is_empty() || (position > start && (is_first || is_due || position == until)) {
-                let newest = changes.last().map_or(position, |change| change.commit_ts.max(position));
+                let newest = changes.last().map_or(position, |change| change.commit_ts.clamp(position, until));
                 Box::pin(self.check_restores((start, newest))).await?;
-                self.print(&changes, position)?;
+                self.print(&changes, (position, until))?;
             }
         }
         Ok(())
@@ -123,14 +127,16 @@ impl Watch<'_> {
         Ok(())
     }
 
-    fn print(&self, changes: &[Change], resolved: u64) -> Result<()> {
-        let mut lines =
-            changes.iter().map(|change| self.describe(change)).chain([json!({ "resolved_ts": resolved.to_string() })]);
+    fn print(&self, changes: &[Change], (resolved, until): (u64, u64)) -> Result<()> {
+        let mut lines = changes
+            .iter()
+            .map(|change| self.describe(change, until))
+            .chain([json!({ "resolved_ts": resolved.to_string() })]);
         lines.try_for_each(|line| self.keys.console.print(&(escape::json(&line) + "\n")))
     }
 
     /// A program that knows no range deletes takes the line for a resolved timestamp.
-    fn describe_range(&self, change: &Change, range: &DeletedRange) -> Value {
+    fn describe_range(&self, change: &Change, range: &DeletedRange, until: u64) -> Value {
         let (scope, console) = (&self.session.scope, &self.keys.console);
         let end = if range.end == scope.full_end(b"") { &[] } else { scope.user_key(&range.end) };
         let delete = json!({
@@ -140,16 +146,17 @@ impl Watch<'_> {
             "incomplete": range.is_incomplete,
         });
         let name = match range {
+            _ if change.commit_ts > until => "incomplete_range",
             DeletedRange { is_import: true, .. } => "import_range",
             DeletedRange { is_destruction: true, .. } => "destroy_range",
             _ => "delete_range",
         };
-        json!({ "resolved_ts": (change.commit_ts - 1).to_string(), name: delete })
+        json!({ "resolved_ts": (change.commit_ts.min(until) - 1).to_string(), name: delete })
     }
 
-    fn describe(&self, change: &Change) -> Value {
+    fn describe(&self, change: &Change, until: u64) -> Value {
         if let Some(range) = &change.range {
-            return self.describe_range(change, range);
+            return self.describe_range(change, range, until);
         }
         let (key, op) =
             (self.session.scope.user_key(&change.key), if change.value.is_some() { "put" } else { "delete" });

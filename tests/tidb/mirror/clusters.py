@@ -62,7 +62,7 @@ class TikvCluster(Cluster):
         super().__init__(replace(layout, pds=1), directory)
 
     def _security(self, *keys: str) -> list[str]:
-        return [f'security.{key} = "{path}"' for key, path in zip(keys, self.tls_files, strict=False)]
+        return ["[security]", *(f'{key} = "{path}"' for key, path in zip(keys, self.tls_files, strict=False))]
 
     def _config(self, name: str, lines: list[str]) -> Path:
         path = self.directory / f"{name}.toml"

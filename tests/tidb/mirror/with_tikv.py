@@ -138,8 +138,9 @@ def basalt_lost(layout: Layout, options: Namespace) -> None:
         books = Bank(pair)
         pair.start()
         _kill_and_restart_node(pair, pair.standby, books)
-        for process in pair.runner, *pair.primary.pds, *pair.primary.nodes:
-            process.kill()
+        pair.check_alive()
+        pair.runner.kill()
+        pair.primary.stop(is_graceful=False)
         books.load.kill()
         frontier = pair.call("promote")["frontier"]
         pair.swap()

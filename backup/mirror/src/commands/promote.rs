@@ -84,6 +84,8 @@ async fn check(standby: &Side, record: &MirrorRecord, promotion: &Promotion) -> 
         return refuse("has no complete copy of any moment; `basalt mirror stop` opens it with the data that it has");
     } else if standby.is_tikv && promotion.is_trial {
         return refuse("runs TiKV, which cannot be rewound after a trial");
+    } else if record.foreign.is_some() && !promotion.is_forced {
+        return refuse("has commits of another client, which the primary lacked; add --force to keep them");
     } else if let Some(doubt) = record.doubts.first().filter(|_| !promotion.is_forced && !promotion.is_trial) {
         let until =
             if doubt.since == 0 { "no moment".into() } else { backup::Moment(record.complete_at()).to_string() };

@@ -87,6 +87,8 @@ struct Suspect {
     keys: u64,
     fingerprints: BTreeSet<u64>,
     examples: Vec<Difference>,
+    /// Whether the standby has a value of one of the keys.
+    has_own_values: bool,
 }
 
 impl Suspect {
@@ -95,6 +97,7 @@ impl Suspect {
         let single = keys::single(key);
         self.range = Some(self.range.as_ref().map_or(single.clone(), |range| range.hull(&single)));
         self.keys += 1;
+        self.has_own_values |= target.is_some();
         if self.fingerprints.len() < FINGERPRINTS_MAX {
             let values = [source, target]
                 .map(|row| row.filter(|_| has_stable_values).map_or(0, |row| base::hash::fold_bytes(1, &row.value)));
@@ -177,8 +180,7 @@ impl Verifier<'_> {
         }
         source.check_no_raw_v1_keys().await?;
         let loss = source.loss().await?;
-        let is_alone = target.is_tikv || loss.is_some();
-        let needs_consent = is_alone && self.saver.is_none() && !self.verify.may_discard;
+        let needs_consent = (target.is_tikv || loss.is_some()) && !self.has_consent();
         let mut result =
             Comparison { frontier: self.record.borrow().0.frontier, needs_consent, ..Comparison::default() };
         let settled = Box::pin(self.save_foreign(needs_consent)).await?;
@@ -224,6 +226,10 @@ impl Verifier<'_> {
                 stored => return Ok(Comparison { foreign: stored?.foreign, ..result }),
             }
         }
+    }
+
+    fn has_consent(&self) -> bool {
+        self.saver.is_some() || self.verify.may_discard
     }
 
     /// Returns the commits of other clients on the standby so far.
@@ -274,6 +280,9 @@ impl Verifier<'_> {
         let keys_of = |suspects: &[Suspect]| suspects.iter().map(|suspect| suspect.keys).sum::<u64>();
         result.examples.extend(differing.iter().flat_map(|suspect| &suspect.examples).take(EXAMPLES_MAX).cloned());
         result.examples.truncate(EXAMPLES_MAX);
+        // Only TiKV's feed omits changes. A Basalt that lacks a value of its standby may have lost it.
+        let may_be_lost = !self.source.is_tikv && differing.iter().any(|suspect| suspect.has_own_values);
+        result.needs_consent |= may_be_lost && !self.has_consent();
         if self.verify.repairs && !differing.is_empty() && !result.needs_consent {
             let (source, ranges, before) = (self.source, ranges_of(&differing), keys_of(&differing));
             if let Some(saver) = self.saver {

@@ -61,7 +61,7 @@ pub(crate) async fn finish_rewinding(
     let (_, gaps) = side.retry("read the gaps", async || Ok(side.pd.mirror_record_and_gaps().await?)).await?;
     let gaps = gaps.iter().filter(|_| !side.is_tikv).filter_map(keys::of_gap);
     rewound.changed.extend(gaps);
-    let has_loss = !stays_standby && side.loss().await?.is_some();
+    let has_loss = !stays_standby && (record.foreign.is_some() || side.loss().await?.is_some());
     rewound.changed.extend(has_loss.then(KeyRange::default));
     (rewound.frontier, rewound.complete_at) =
         (record.frontier, if rewound.changed.is_empty() { record.complete_at() } else { 0 });
@@ -69,7 +69,7 @@ pub(crate) async fn finish_rewinding(
     rewound.changed = keys::coarsen(&keys::union(rewound.changed.into_iter().chain(doubts)), RANGES_MAX);
     if let Some(first) = rewound.changed.first().filter(|_| record.next_role == MirrorRole::Primary && !is_forced) {
         return Err(Error::Refused(format!(
-            "{side} cannot be taken back to its frontier in {first}, after an import, a range delete or a recovery; open it \
+            "{side} cannot be taken back to its frontier in {first}, after an import, a range delete, a recovery or a foreign commit; open it \
              with the keys that it has by adding --force, or cancel the promotion with `basalt mirror rewind`"
         )));
     }

@@ -41,7 +41,7 @@ pub(super) async fn undo(side: &Side, record: &MirrorRecord) -> Result<Rewound> 
         drop(Box::pin(side.isolate_r_keys()).await);
     }
     for range in keys::in_tikv_feed(side.api) {
-        rewound.removed += Box::pin(undo_range(writer, range, (record, last), query)).await?;
+        Box::pin(undo_range(writer, range, (record, last), query, &mut rewound)).await?;
     }
     let mut rest = (side.api == ApiVersion::V1).then(keys::r_keys);
     while let Some(range) = rest {
@@ -52,13 +52,14 @@ pub(super) async fn undo(side: &Side, record: &MirrorRecord) -> Result<Rewound> 
     Ok(rewound)
 }
 
-/// Restores the keys of a range that the mirror has written up to `last`, and returns their number.
+/// Restores the keys of a range that the mirror has written up to `last`. Those of other clients count as changed.
 async fn undo_range(
     writer: Writer<'_>,
     range: KeyRange,
     (record, last): (&MirrorRecord, u64),
     query: Query,
-) -> Result<u64> {
+    rewound: &mut Rewound,
+) -> Result<()> {
     let (side, sort_bytes, extras) = (writer.side, writer.options.feed_bytes, Default::default());
     let mut feed =
         ChangeFeed::unsorted(side, FeedOptions { range, is_raw: false, checkpoint: query.ts, sort_bytes, extras });
@@ -68,15 +69,17 @@ async fn undo_range(
         let (_, mut rows) = side.scan(&keys::single(key), query).await?;
         Ok(rows.pop().unwrap_or_else(|| row_of(Change { commit_ts: query.ts, key: key.clone(), ..Change::default() })))
     };
-    let (mut count, mut progress) = (0, (0, executor::now()));
+    let mut progress = (0, executor::now());
     while feed.resolved() < last {
         let changes = feed.next().await.map_err(|error| side.error(error))?;
+        let foreign = changes.iter().filter(|change| change.range.is_none() && !is_own(change));
+        rewound.changed.extend(foreign.map(|change| keys::single(&change.key)).reduce(|all, one| all.hull(&one)));
         let is_due = |change: &Change| change.range.is_none() && change.commit_ts <= last && is_own(change);
         let written: BTreeSet<Bytes> = changes.into_iter().filter(is_due).map(|change| change.key).collect();
         for some in Vec::from_iter(written).chunks(KEYS_AT_ONCE) {
             base::rare::reached("mirror undoes its writes on a TiKV");
             writer.write(try_join_all(some.iter().map(&earlier)).await?).await?;
-            (count, progress.1) = (count + some.len() as u64, executor::now());
+            (rewound.removed, progress.1) = (rewound.removed + some.len() as u64, executor::now());
         }
         if feed.resolved() > progress.0 {
             progress = (feed.resolved(), executor::now());
@@ -85,5 +88,5 @@ async fn undo_range(
             return Err(side.error(format!("failed to list the mirror's last writes: {cause}")));
         }
     }
-    Ok(count)
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! Checks that a region has the versions that a transactional backup needs.
 
-use base::TimeStamp;
+use base::{TimeStamp, keys};
 use bytes::Bytes;
 use cdc::RangeDelete;
 use engine::EngineSnapshot;
@@ -8,7 +8,7 @@ use mvcc::ReadError;
 use mvcc::backup::{Selection, TxnSelection};
 use mvcc::txn::key;
 use proto::kvrpcpb::KeyRange;
-use shard::{RangePlan, RegionError, RegionRead};
+use shard::{ApiMode, RangePlan, RegionError, RegionRead};
 
 use super::Call;
 use super::error::BackupError;
@@ -24,8 +24,26 @@ pub(super) async fn check(
     let encode = |bound: &Bytes| if bound.is_empty() { Bytes::new() } else { key::encode(bound) };
     let (gate, start, end) = (&service.host.node.resources.mirror, encode(&range.start_key), encode(&range.end_key));
     gate.check_history(TimeStamp(until), [(&start, &end)]).map_err(BackupError::Failed)?;
+    let has_raw_versions = service.host.node.api == ApiMode::V2;
+    let search = async |after, counts_destructions: bool| {
+        let (snapshot, start, end) = (read.snapshot.clone(), start.clone(), end.clone());
+        let counts = move |record: &RangeDelete| {
+            let is_raw = has_raw_versions && record.start.starts_with(b"r") && !keys::ends_before(b"s", &record.end);
+            !is_raw && (counts_destructions || !record.is_destruction)
+        };
+        let found = plan.run(move || examine(&snapshot, (&start, &end), after, counts)).await;
+        Ok::<_, BackupError>(found.map_err(RegionError::from)??)
+    };
+    let region = read.region.id;
     if since == 0 {
-        return Ok(call.job.selection);
+        let Some(counts_destructions) = call.job.intact else { return Ok(call.job.selection) };
+        return match search(until, counts_destructions).await?.filter(|record| !record.is_import) {
+            None => Ok(call.job.selection),
+            Some(RangeDelete { ts, .. }) => Err(BackupError::Failed(format!(
+                "a range of region {region} was deleted at {ts}, with all its earlier versions; make a full backup of a \
+                 later moment, or of other keys"
+            ))),
+        };
     }
     let remedy = |why: String| BackupError::Failed(why + "; make a full backup");
     gate.check_changes_after(TimeStamp(since)).map_err(remedy)?;
@@ -33,21 +51,16 @@ pub(super) async fn check(
     if call.reported_at.get().is_none() {
         return Ok(call.job.selection);
     }
-    let snapshot = read.snapshot.clone();
-    let found = plan.run(move || examine(&snapshot, (&start, &end), since)).await.map_err(RegionError::from)??;
-    match found {
+    match search(since, true).await? {
         None => Ok(call.job.selection),
         // The imported versions may have any timestamp, so this takes each key's newest put or delete.
         Some(RangeDelete { is_import: true, .. }) => {
             base::rare::reached("incremental backup after an import");
             Ok(Selection::Txn(TxnSelection { start_ts: TimeStamp(1), ..txn }))
         }
-        Some(RangeDelete { ts, .. }) => {
-            let region = read.region.id;
-            Err(remedy(format!(
-                "a range of region {region} was deleted at {ts}, which an incremental backup cannot hold"
-            )))
-        }
+        Some(RangeDelete { ts, .. }) => Err(remedy(format!(
+            "a range of region {region} was deleted at {ts}, which an incremental backup cannot hold"
+        ))),
     }
 }
 
@@ -56,11 +69,12 @@ fn examine(
     snapshot: &EngineSnapshot,
     (start, end): (&Bytes, &Bytes),
     mut position: u64,
+    counts: impl Fn(&RangeDelete) -> bool,
 ) -> Result<Option<RangeDelete>, ReadError> {
     let mut import = None;
     loop {
         let page = shard::range_deletes_after(snapshot, position)?;
-        for record in page.iter().filter_map(|record| record.within(start, end)) {
+        for record in page.iter().filter_map(|record| record.within(start, end)).filter(&counts) {
             if !record.is_import {
                 return Ok(Some(record));
             }

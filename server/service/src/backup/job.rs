@@ -23,6 +23,8 @@ pub(super) struct Job {
     pub(super) selection: Selection,
     /// Whether a raw backup leaves out the entries of transactions. br does not ask for that.
     pub(super) is_raw_only: bool,
+    /// Set if a later removal fails a full backup. It tells whether a destruction does.
+    pub(super) intact: Option<bool>,
     /// The fields that apply to the reads of all regions.
     pub(super) context: Context,
     /// The request's `start_version` and `end_version`, which each file records.
@@ -62,6 +64,7 @@ impl Job {
             ranges,
             selection,
             is_raw_only: call.metadata.get(RAW_ONLY_KEY).is_some(),
+            intact: call.metadata.get_str(external_storage::BACKUP_INTACT_KEY).map(|value| value == "true"),
             context: Context { resolved_locks, replica_read: request.replica_read, ..Default::default() },
             versions: (request.start_version, request.end_version),
             api_version: request.dst_api_version,
