@@ -61,7 +61,8 @@ def test_a_watch_names_the_ranges_of_imports_and_destructions(cluster):
     import_at(cluster, old, {b"w/1": b"v", b"w/3": b"v"})
     destroy_range(cluster, b"w/5", b"x")
     lines = watch(cluster, since, "--txn", "w/", "w0")
-    found = [(kind, one["start_key"], one["end_key"]) for line in lines for kind, one in line.items() if "_range" in kind]
+    ranges = [(kind, one) for line in lines for kind, one in line.items() if kind.endswith("_range")]
+    found = [(kind, one["start_key"], one["end_key"]) for kind, one in ranges]
     assert found == [("import_range", "w/1", "w/3\\x00"), ("destroy_range", "w/5", "w0")]
 
 

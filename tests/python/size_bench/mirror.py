@@ -276,7 +276,7 @@ def drop(args):
             before, during = highest_lag(), pool.submit(highest_lag)
             assert not source.ask(b"", request).error
             wait_until_current(source, target)
-            print(f"highest lag: {before:.2f} s before, {during.result():.2f} s while {args.drop_rows} rows are dropped")
+            print(f"highest lag: {before:.2f} s before, {during.result():.2f} s at the drop of {args.drop_rows} rows")
             assert succeeds(None, *words("verify", source, target))["keys"] == 0
 
 
