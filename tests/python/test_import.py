@@ -64,7 +64,9 @@ def test_an_abandoned_import_hides_no_later_put(cluster, client, key, count):
     assert client.ask(kv.RawPutRequest(key=first, value=b"earlier")) == kv.RawPutResponse()
     stage(cluster.stores, meta, sst.RawWriteBatch(pairs=pairs(key, count), ts=cluster.timestamps(1)))
     abandon(cluster, client, lambda: ingest(client, meta))
-    wait_for("the import", lambda: client.ask(kv.RawGetRequest(key=first)).value == VALUE)
+    # The call has ended while its record waited for the followers, so the files are still staged.
+    wait_for("the import", lambda: ingest(client, meta).result() == sst.IngestResponse())
+    assert client.ask(kv.RawGetRequest(key=first)).value == VALUE
     assert client.ask(kv.RawPutRequest(key=first, value=b"later")) == kv.RawPutResponse()
     assert client.ask(kv.RawGetRequest(key=first)).value == b"later"
 

@@ -208,14 +208,12 @@ def test_incremental_backups_hide_no_range_deletion(source, cluster, key, tmp_pa
         write(source, {key + b"a": b"1"})
         since = back_up(source, tmp_path, key)
         ask(source, key, request_type(start_key=key + b"a", end_key=key + b"b"))
-        for name in "first", "second":
-            since = succeeds(source, "backup", "-s", tmp_path / name, "--since-ts", since, *within(key))["backup_ts"]
-    for name in "txn", "first":
-        succeeds(cluster, "restore", "-s", tmp_path / name)
+        words = "backup", "-s", tmp_path / "changes", "--since-ts", since, *within(key)
+        assert "make a full backup" in fails(source, *words)
     if request_type is kv.UnsafeDestroyRangeRequest:
-        assert "use a full backup" in fails(cluster, *restore(tmp_path, "latest", "second"))
+        assert "full backup" in fails(cluster, *restore(tmp_path, "latest"))
     else:
-        succeeds(cluster, *restore(tmp_path, "latest", "second"))
+        succeeds(cluster, *restore(tmp_path, "latest"))
         assert read(cluster, key) == {}
 
 

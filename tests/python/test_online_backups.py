@@ -5,7 +5,8 @@ from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
-from client.answers import committed
+from client.answers import is_empty
+from client.calls import commit, prewrite, put
 from client.cluster import CALL_SECONDS
 from client.codec import encoded
 from client.patience import wait_for
@@ -27,11 +28,17 @@ def store(cluster):
     return cluster.stores[0]
 
 
+def commit_rows(cluster, rows):
+    """A timestamp from before the prewrite could be one that a feed has passed."""
+    client, start = cluster.client(min(rows)), cluster.timestamps(1)
+    assert is_empty(client.ask(prewrite(start, *(put(key, value) for key, value in rows.items()))))
+    assert not client.ask(commit(start, cluster.timestamps(1), *rows)).HasField("error")
+
+
 def commit_mibs(cluster, prefix, mibs):
     for mib in range(mibs):
         rows = {prefix + b"%02d-%02d" % (mib, row): os.urandom(64 << 10) for row in range(ROWS_PER_MIB)}
-        first = cluster.timestamps(2)
-        committed(cluster.client(prefix), first, first + 1, rows)
+        commit_rows(cluster, rows)
 
 
 def start_br_log(cluster, directory, start_ts):
@@ -103,8 +110,7 @@ def test_a_log_flushes_at_a_shorter_interval(start, tmp_path):
     with start("online-log-flush", cores=1, config='log-backup.max-flush-interval = "1h"') as cluster:
         store = cluster.stores[0]
         start_br_log(cluster, tmp_path, cluster.timestamps(1))
-        first = cluster.timestamps(2)
-        committed(cluster.client(b"k"), first, first + 1, {b"k": b"v"})
+        commit_rows(cluster, {b"k": b"v"})
         wait_for("a buffered row", lambda: store.metric("basalt_log_backup_buffered_bytes"))
         assert not logged_rows(tmp_path)
         change(store, {"log-backup.max-flush-interval": "1s"})

@@ -1,6 +1,6 @@
 //! Finds out whether anything else has written to the range since the last restore. A change feed reads only newer SSTs.
 
-use client::{ChangeFeed, Extras, FeedOptions};
+use client::{Change, ChangeFeed, Extras, FeedOptions};
 
 use super::Run;
 use super::placement::Placement;
@@ -9,6 +9,10 @@ use crate::{ExistingKeys, Mode, Result};
 
 /// One change suffices.
 const SORT_BYTES: usize = 1 << 20;
+
+fn is_known(change: &Change) -> bool {
+    change.range.as_ref().is_none_or(|range| !range.is_unknown)
+}
 
 impl Run<'_> {
     /// Returns whether a key that the restore places has changed after `ts`, unless the stores cannot tell.
@@ -26,11 +30,12 @@ impl Run<'_> {
             }
             let extras = Extras { range_deletes: true, imports: true, commits_only: false };
             let options = FeedOptions { range, is_raw, checkpoint: ts, sort_bytes: SORT_BYTES, extras };
+            // A store without PD gives a destruction a timestamp ahead, at which a sorted feed would hold it back.
             let (mut feed, deadline) =
-                (ChangeFeed::new(self.cluster, options), executor::now() + self.cluster.timeouts.retry);
+                (ChangeFeed::unsorted(self.cluster, options), executor::now() + self.cluster.timeouts.retry);
             while feed.resolved() < now {
                 match Box::pin(feed.next()).await {
-                    Ok(changes) if !changes.is_empty() => return Ok(Some(true)),
+                    Ok(changes) if !changes.is_empty() => return Ok(changes.iter().any(is_known).then_some(true)),
                     Ok(_) if executor::now() < deadline => {}
                     _ => return Ok(None),
                 }

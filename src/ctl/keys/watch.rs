@@ -47,15 +47,9 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
     ensure!(checkpoint <= until, "--until must not be before --from, which is {checkpoint}");
     Box::pin(tikv::check_watch(session, &range)).await?;
     let hold = Box::pin(GcHold::new(keys.cluster, session, now)).await?;
-    let watch = Watch { keys, session, range: range.clone(), sees_restores: hold.is_held().into(), hold };
-    let options = FeedOptions {
-        range,
-        is_raw: session.scope.mode == Mode::Raw,
-        checkpoint,
-        sort_bytes: (args.sort_memory as usize) << 20,
-        extras: Extras { range_deletes: true, ..Extras::default() },
-    };
-    let result = watch.follow(ChangeFeed::new(&session.stores, options), (until, now)).await;
+    let sort_bytes = (args.sort_memory as usize) << 20;
+    let watch = Watch { keys, session, range, sort_bytes, sees_restores: hold.is_held().into(), hold };
+    let result = watch.follow(ChangeFeed::new(&session.stores, watch.options(checkpoint)), (until, now)).await;
     watch.hold.release(checkpoint).await;
     result
 }
@@ -64,23 +58,34 @@ struct Watch<'a> {
     keys: &'a Keys<'a>,
     session: &'a Session,
     range: KeyRange,
+    sort_bytes: usize,
     hold: GcHold<'a>,
     /// Whether the user may read PD's records of restores.
     sees_restores: Cell<bool>,
 }
 
 impl Watch<'_> {
+    fn options(&self, checkpoint: u64) -> FeedOptions {
+        FeedOptions {
+            range: self.range.clone(),
+            is_raw: self.session.scope.mode == Mode::Raw,
+            checkpoint,
+            sort_bytes: self.sort_bytes,
+            extras: Extras { range_deletes: true, ..Extras::default() },
+        }
+    }
+
     async fn follow(&self, mut feed: ChangeFeed<'_>, (until, now): (u64, u64)) -> Result<()> {
         let mut position = feed.resolved();
         self.hold.renew(position).await?;
         let (mut reported, mut reported_at) = (position, executor::clocks().boottime);
         let start = position;
-        // A removal between `until` and now may have taken earlier changes, so the last line waits for the present.
-        let end = until.max(now);
         while position < until && !self.keys.console.is_closed() {
             let mut changes = feed.next().await?;
-            let is_incomplete = |change: &Change| change.range.as_ref().is_some_and(|range| range.is_incomplete);
-            changes.retain(|change| change.commit_ts <= until || is_incomplete(change));
+            changes.retain(|change| change.commit_ts <= until);
+            if feed.resolved() >= until && until < now {
+                changes.extend(Box::pin(self.removals_after(until)).await?);
+            }
             let is_due = executor::clocks().boottime.since(reported_at) >= REPORT_INTERVAL;
             // The nodes check only a transactional feed against GC.
             let may_be_overtaken = !self.hold.is_held() && self.session.scope.mode == Mode::Raw;
@@ -94,8 +99,7 @@ impl Watch<'_> {
                 }
                 (reported, reported_at) = (feed.resolved(), executor::clocks().boottime);
             }
-            let reached = if feed.resolved() < end { feed.resolved().min(until - 1) } else { until };
-            let is_first = std::mem::replace(&mut position, reached) == start;
+            let is_first = std::mem::replace(&mut position, feed.resolved().min(until)) == start;
             // Until all stores have advanced the feed, a raw write may get a cached timestamp below its start.
             if !changes.is_empty() || (position > start && (is_first || is_due || position == until)) {
                 let newest = changes.last().map_or(position, |change| change.commit_ts.clamp(position, until));
@@ -104,6 +108,17 @@ impl Watch<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the removals since `ts`, which may have taken earlier changes before the watch could read them.
+    async fn removals_after(&self, ts: u64) -> Result<Vec<Change>> {
+        let options = self.options(ts);
+        let (mut feed, mut removals) = (ChangeFeed::unsorted(&self.session.stores, options), Vec::new());
+        while !feed.has_scanned() {
+            let changes = feed.next().await?.into_iter();
+            removals.extend(changes.filter(|change| change.range.as_ref().is_some_and(|range| range.is_incomplete)));
+        }
+        Ok(removals)
     }
 
     /// Fails if a restore has written to the range in this period. Waits for PD without limit, as the hold does.

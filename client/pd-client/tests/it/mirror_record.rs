@@ -38,7 +38,7 @@ fn every_field_of_a_stored_record_is_read_and_written_back() {
 fn a_copy_is_complete_up_to_its_oldest_doubt() {
     let record = MirrorRecord { frontier: 40, ..MirrorRecord::decode(STORED.as_bytes()).expect("valid") };
     let kinds: Vec<_> = record.notices(0).into_iter().map(|notice| notice.kind).collect();
-    assert_eq!(kinds, ["mirror-copying", "mirror-foreign-commits", "mirror-incomplete"]);
+    assert_eq!(kinds, ["mirror-foreign-commits", "mirror-incomplete"]);
     assert_eq!((record.complete_at(), MirrorRecord { doubts: Vec::new(), ..record }.complete_at()), (27, 40));
 }
 

@@ -174,6 +174,8 @@ impl MirrorRun {
             }
         }
         self.operator.has_faults.set(false);
+        // Each step has the limit, since one with a TiKV takes several comparisons of all data.
+        cluster.sim.run_until(LIMIT * count as u32, || changed.borrow().is_some());
         self.wait(cluster, "change its roles", &changed);
         self.wait(cluster, "clean up", &self.spawn(cluster, async |operator| operator.clean_up().await));
         self.compare(cluster);
