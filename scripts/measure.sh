@@ -41,7 +41,7 @@ feed-catch-up  | size catch-up         | A feed that catches up on NUMBER (1) ta
 replay         | size replay           | The restore of a log with NUMBER (600000) keys
 old-log        | size old-log          | The S3 requests for a log of NUMBER (30) days
 apply          | size apply            | Apply of one part of NUMBER (127) MiB
-mirror         | mirror                | The lag, the cost, the switch, the first copy and the memory of a mirror. Takes CASES and --help.
+mirror         | mirror                | The lag, the cost, the switch, the first copy, a backlog and a drop of a mirror. Takes CASES and --help.
 encryption     | with_ycsb encryption  | go-ycsb with and without encryption, in NUMBER rounds. Needs Go.
 authorization  | with_ycsb authorization | go-ycsb with and without authorization, in NUMBER rounds. Needs Go.
 '

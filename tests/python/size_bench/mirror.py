@@ -14,7 +14,7 @@ from pathlib import Path
 from client.backups import running, succeeds
 from client.patience import wait_for
 from client.process import binary
-from client.protos import EtcdStub, etcd, kv
+from client.protos import EtcdStub, ImportStub, etcd, kv, sst
 
 from client import calls
 
@@ -245,6 +245,8 @@ def backlog(args):
                 puts = (calls.put(b"%06d-%03d" % (batch, row), os.urandom(4000)) for row in range(250))
                 request = calls.prewrite(source.cluster.timestamps(1), *puts, try_one_pc=True)
                 assert not source.ask(request.primary_lock, request).errors
+            # Both sizes are then in SSTs, and the node has no work left from the load.
+            ImportStub(source.store.channel).Compact(sst.CompactRequest(output_level=-1), timeout=COPY_SECONDS)
             succeeds(None, *words("promote", source, target), "--force")
             before = nodes_cpu(source)
             command = [binary(), *words("rewind", target, source), "--export", Path(place) / "lost"]
