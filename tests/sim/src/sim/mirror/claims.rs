@@ -38,9 +38,11 @@ pub(super) async fn check(
     (sites, tellers): ([usize; 2], [&Teller; 2]),
     may: impl Fn(Feature) -> bool,
 ) -> Option<()> {
+    let rounds_left = operator.rounds_left.get().checked_sub(1)?;
     let connect = async |site| executor::timeout(WAIT, Box::pin(operator.commands.connect(site))).await.ok();
     let sides = [&connect(sites[0]).await?, &connect(sites[1]).await?];
     let epoch = standby_of(sides).await?.epoch;
+    operator.rounds_left.set(rounds_left);
     let round = Round { sides, tellers, epoch, sample: Box::pin(Sample::fill(tellers[0])).await? };
     let (sample, pd) = (&round.sample, &endpoints(sites[0]));
     let (past, old_ts) = (sample.observe().await?, sample.now().await?);

@@ -38,6 +38,8 @@ pub use slow_standby::copy_to_a_slow_standby;
 const LIMIT: Duration = Duration::from_secs(400);
 /// The most faults during the changes of roles.
 const FAULTS_MAX: u64 = 5;
+/// The rounds of `claims` before the changes of roles, and during them.
+const ROUNDS: u64 = 6;
 /// How often the sites may differ while a dropped table's rows come back.
 const COMPARISONS_MAX: u32 = 5;
 /// With a smaller window, a long link would take longer than a call's timeout for a list of regions with long bounds.
@@ -165,6 +167,7 @@ impl MirrorRun {
         self.clients.may_run.set(true);
         self.operator.has_faults.set(true);
         self.operator.changes_roles.set(true);
+        self.operator.rounds_left.set(ROUNDS);
         let count = self.prng.range(1, 5);
         let changed = self.spawn(cluster, async move |operator| operator.change_roles(count).await);
         for _ in 0..self.prng.below(FAULTS_MAX + 1) {
@@ -226,7 +229,12 @@ async fn serve(
         teller.pause().await;
         // Any site is open before the start, and a TiKV always.
         let is_open = if is_tikv { operator.is_tikv_open.get() } else { operator.has_started.get() };
-        if !is_open || operator.is_over.get() || !clients.may_run.get() || history.blocked.get() != Blocked::Nothing {
+        if !is_open
+            || operator.is_over.get()
+            || operator.is_quiet.get()
+            || !clients.may_run.get()
+            || history.blocked.get() != Blocked::Nothing
+        {
             continue;
         }
         let count = |change: fn(u64) -> u64| {
@@ -278,6 +286,8 @@ fn operator(
         tikv_clients: Cell::new(0),
         has_faults: Cell::new(true),
         has_stray_write: Cell::new(false),
+        is_quiet: Cell::new(false),
+        rounds_left: Cell::new(ROUNDS),
         is_over: Cell::new(false),
         raw_value: RefCell::new(Some(None)),
     })

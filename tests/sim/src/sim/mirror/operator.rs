@@ -19,6 +19,7 @@ use crate::sim::log_backup::remove_locks;
 use crate::sim::txn::Bank;
 
 const GC_HOLD: Duration = Duration::from_secs(3600);
+const PATIENCE: Duration = Duration::from_secs(20);
 const RAW_KEY: &str = "mirror-counter";
 
 /// One mirror between two sites.
@@ -40,6 +41,10 @@ pub(super) struct Operator {
     pub(super) has_faults: Cell<bool>,
     /// Whether a write of another client may still arrive at the TiKV.
     pub(super) has_stray_write: Cell<bool>,
+    /// Whether the clients rest, so that a TiKV catches up and its comparison ends.
+    pub(super) is_quiet: Cell<bool>,
+    /// The further rounds of `claims`. Each leaves keys that every later comparison reads.
+    pub(super) rounds_left: Cell<u64>,
     pub(super) is_over: Cell<bool>,
     /// The value of a raw key, unless an earlier write of it may still arrive.
     pub(super) raw_value: RefCell<Option<Option<Bytes>>>,
@@ -105,12 +110,19 @@ impl Operator {
         }
     }
 
+    /// Follows the commands' advice if a step with a TiKV takes long.
+    pub(super) fn reduce_load_after(&self, began: base::Instant) {
+        self.is_quiet.set(self.tikv.is_some() && executor::now().since(began) > PATIENCE);
+    }
+
     async fn switch(&self, roles: [usize; 2]) {
         let commands = &self.commands;
         self.count_raw(roles[0]).await;
         self.close_tikv().await;
         self.bank.reopened();
+        let began = executor::now();
         let switched = commands.repeat(("switch", roles), async |sides| {
+            self.reduce_load_after(began);
             if self.tikv.is_some() && Pair::read(sides).await?.state == State::Mirroring(0) {
                 let verify =
                     VerifyOptions { repairs: true, may_discard: true, valid_for: Some(Duration::from_secs(3600)) };
@@ -119,6 +131,7 @@ impl Operator {
             mirror::switch(sides, &self.switch_options(), commands).await
         });
         let frontier = switched.await.frontier;
+        self.is_quiet.set(false);
         match self.tikv {
             Some(_) => base::rare::reached("mirror switched with a TiKV"),
             None => base::rare::reached("mirror switched"),
