@@ -19,7 +19,8 @@ use crate::sim::log_backup::remove_locks;
 use crate::sim::txn::Bank;
 
 const GC_HOLD: Duration = Duration::from_secs(3600);
-const PATIENCE: Duration = Duration::from_secs(20);
+/// How long a switch with a TiKV runs under load.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 const RAW_KEY: &str = "mirror-counter";
 
 /// One mirror between two sites.
@@ -112,7 +113,7 @@ impl Operator {
 
     /// Follows the commands' advice if a step with a TiKV takes long.
     pub(super) fn reduce_load_after(&self, began: base::Instant) {
-        self.is_quiet.set(self.tikv.is_some() && executor::now().since(began) > PATIENCE);
+        self.is_quiet.set(self.tikv.is_some() && executor::now().since(began) > LOAD_TIMEOUT);
     }
 
     async fn switch(&self, roles: [usize; 2]) {
