@@ -4,19 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/launch"
 	"basalt/tests/interop/client-go/internal/pdapi"
-	"basalt/tests/interop/client-go/internal/process"
-
-	"github.com/tikv/client-go/v2/util/codec"
+	"basalt/tests/interop/client-go/internal/wait"
 )
 
 // Each key prefix has its own region. The last raw one takes only large values.
@@ -27,31 +24,6 @@ var (
 	prefixes    = slices.Concat(rawPrefixes, []string{largePrefix}, txnPrefixes)
 )
 
-// server is a node or a PD member behind its proxy.
-type server struct {
-	process.Process
-	name  string
-	proxy net.Listener
-	disk  *disk
-	clock clock
-	store uint64
-}
-
-func (s *server) advertised() string { return s.proxy.Addr().String() }
-
-func (s *server) kill() { s.Stop(syscall.SIGKILL) }
-
-// remove kills a server and unmounts its disk, which must not be frozen. The proxy keeps its port, so that those who
-// still dial it reach no other program.
-func (s *server) remove() error {
-	s.kill()
-	if d := s.disk; d != nil {
-		s.disk = nil
-		return d.unmount()
-	}
-	return nil
-}
-
 // topology is what the direct probes know of the cluster.
 type topology struct {
 	members []string
@@ -61,7 +33,7 @@ type topology struct {
 
 // region returns the region of a prefix.
 func (t *topology) region(prefix string) pdapi.Region {
-	key := boundary(prefix)
+	key := launch.Boundary(prefix)
 	for _, r := range t.regions {
 		if r.Start <= key && (r.End == "" || key < r.End) {
 			return r
@@ -70,123 +42,102 @@ func (t *topology) region(prefix string) pdapi.Region {
 	return pdapi.Region{}
 }
 
-// boundary is memcomparable also for raw prefixes, because the transactional client decodes all region boundaries.
-func boundary(prefix string) string { return fmt.Sprintf("%X", codec.EncodeBytes(nil, []byte(prefix))) }
-
-// cluster is three nodes and three PD members. Other goroutines than main's use only its topology.
-type cluster struct {
-	binary, dir string
-	// clockstep is the path of the library that steps clocks, or empty if none is stepped.
-	clockstep      string
-	ownDisks       bool
-	network        *network
-	nodes, members []*server
-	// all includes the members that were replaced.
-	all         []*server
-	memberCount int
-	topology    atomic.Pointer[topology]
+// store returns the ID of a node's store.
+func (t *topology) store(node *launch.Server) uint64 {
+	for id, address := range t.stores {
+		if address == node.Advertised {
+			return id
+		}
+	}
+	return 0
 }
 
-func names(servers []*server, except *server) (list []string) {
+// cluster is three nodes and three PD members, each behind its proxy. Other goroutines than main's use only its topology.
+type cluster struct {
+	launch.Cluster
+	// clockstep is the path of the library that steps clocks, or empty if none is stepped.
+	clockstep string
+	ownDisks  bool
+	disks     map[*launch.Server]*disk
+	network   *network
+	topology  atomic.Pointer[topology]
+}
+
+func newCluster(dir string, ownDisks bool) *cluster {
+	c := &cluster{ownDisks: ownDisks, disks: map[*launch.Server]*disk{}, network: newNetwork()}
+	c.Options = launch.Options{Binary: *binaryPath, Dir: dir, MemberCount: 3, Cores: *cores, Prepare: c.equip}
+	return c
+}
+
+func names(servers []*launch.Server, except *launch.Server) (list []string) {
 	for _, s := range servers {
 		if s != except {
-			list = append(list, s.name)
+			list = append(list, s.Name)
 		}
 	}
 	return list
 }
 
-func addresses(servers []*server) (list []string) {
-	for _, s := range servers {
-		list = append(list, s.advertised())
-	}
-	return list
+func (c *cluster) clock(member *launch.Server) clock {
+	return clock(filepath.Join(c.Dir, member.Name+".clock"))
 }
 
-func (c *cluster) newServer(name string) (_ *server, err error) {
-	dir := filepath.Join(c.dir, name)
-	s := &server{name: name, Binary: c.binary, Dir: filepath.Join(dir, "data"), Log: dir + ".log"}
-	if s.Address, err = process.FreeAddress(); err != nil {
-		return nil, err
-	}
-	if s.proxy, err = c.network.proxy(name, s.Address, s.Pid); err != nil {
-		return nil, err
-	}
-	c.all = append(c.all, s)
-	if c.ownDisks {
-		s.disk, err = mountDisk(dir)
-	}
-	return s, err
-}
-
-func (c *cluster) newMember() (*server, error) {
-	c.memberCount++
-	s, err := c.newServer(fmt.Sprint("pd-", c.memberCount))
+// equip gives a new server the proxy, the clock and the disk on which faults act.
+func (c *cluster) equip(s *launch.Server) error {
+	proxy, err := c.network.proxy(s.Name, s.Address, s.Pid)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	s.Arguments = []string{"pd", "--name", s.name, "--advertise-url", "http://" + s.advertised()}
-	c.members = append(c.members, s)
-	if c.clockstep != "" {
-		s.clock = clock(filepath.Join(c.dir, s.name+".clock"))
-		s.Environment = s.clock.environment(c.clockstep)
-		err = s.clock.set(0)
+	s.Advertised = proxy.Addr().String()
+	if s.IsNode() {
+		// Nothing here reads the status, and another program may take a fixed port while the node is down.
+		s.Status = "127.0.0.1:0"
+	} else if c.clockstep != "" {
+		s.Environment = c.clock(s).environment(c.clockstep)
+		if err := c.clock(s).set(0); err != nil {
+			return err
+		}
 	}
-	return s, err
-}
-
-// startServer gives a node the current PD members, as its operator would.
-func (c *cluster) startServer(s *server) error {
-	if slices.Contains(c.nodes, s) {
-		s.Arguments = []string{"serve", "--pd", strings.Join(addresses(c.members), ","), "--advertise-addr", s.advertised(),
-			"--status-addr", "127.0.0.1:0", "--cores", fmt.Sprint(*cores), "--no-pin", "--idle-spin-us", "0"}
+	if c.ownDisks {
+		mounted, err := mountDisk(s.Dir)
+		if err != nil {
+			return err
+		}
+		c.disks[s], s.Dir = mounted, filepath.Join(s.Dir, "data")
 	}
-	return s.Start()
+	return nil
 }
 
 func (c *cluster) start(ctx context.Context) error {
-	var initial []string
-	for i := range 3 {
-		member, err := c.newMember()
-		if err != nil {
-			return err
-		}
-		initial = append(initial, member.name+"=http://"+member.advertised())
-		node, err := c.newServer(fmt.Sprint("node-", i+1))
-		if err != nil {
-			return err
-		}
-		c.nodes = append(c.nodes, node)
-	}
-	for _, member := range c.members {
-		member.Arguments = append(member.Arguments, "--initial-cluster", strings.Join(initial, ","))
-	}
-	for _, s := range slices.Concat(c.members, c.nodes) {
-		if err := c.startServer(s); err != nil {
-			return err
-		}
-	}
-	if err := until(ctx, "PD is configured", pdapi.Member(c.members[0].Address).IgnoreLowSpace); err != nil {
+	if err := c.Start(ctx); err != nil {
 		return err
 	}
-	if err := until(ctx, "the cluster starts", c.healthy); err != nil {
-		return err
+	return until(ctx, "the regions are split", c.restoreRegions)
+}
+
+// remove kills a server and unmounts its disk, which must not be frozen. The proxy keeps its port, so that those who
+// still dial it reach no other program.
+func (c *cluster) remove(s *launch.Server) error {
+	s.Stop(syscall.SIGKILL)
+	if d := c.disks[s]; d != nil {
+		delete(c.disks, s)
+		return d.unmount()
 	}
-	return until(ctx, "the regions are split", c.split)
+	return nil
 }
 
 func (c *cluster) stop() (err error) {
-	for _, s := range c.all {
-		err = errors.Join(err, s.remove())
+	for _, s := range c.All {
+		err = errors.Join(err, c.remove(s))
 	}
 	return err
 }
 
 // leader returns the PD member that names itself as the leader.
-func (c *cluster) leader() (*server, error) {
-	for _, member := range c.members {
+func (c *cluster) leader() (*launch.Server, error) {
+	for _, member := range c.Members {
 		var leader struct{ Name string }
-		if member.Pid() != 0 && pdapi.Member(member.Address).Get("leader", &leader) == nil && leader.Name == member.name {
+		if member.Pid() != 0 && pdapi.Member(member.Address).Get("leader", &leader) == nil && leader.Name == member.Name {
 			return member, nil
 		}
 	}
@@ -227,33 +178,20 @@ func (c *cluster) healthy() error {
 	if !pdapi.Healthy(regions) {
 		return fmt.Errorf("not every region has a leader and three healthy voters: %+v", regions)
 	}
-	t := &topology{members: addresses(c.members), stores: map[uint64]string{}, regions: regions}
+	t := &topology{members: launch.Addresses(c.Members), stores: map[uint64]string{}, regions: regions}
 	for _, s := range stores.Stores {
 		t.stores[s.Store.ID] = s.Store.Address
-		if i := slices.Index(addresses(c.nodes), s.Store.Address); i >= 0 {
-			c.nodes[i].store = s.Store.ID
-		}
 	}
 	c.topology.Store(t)
 	return nil
 }
 
-// split succeeds once each prefix has its own region, and otherwise asks for the missing splits.
-func (c *cluster) split() error {
-	if err := c.healthy(); err != nil {
+// restoreRegions succeeds once each prefix has its own region and the cluster is healthy.
+func (c *cluster) restoreRegions() error {
+	if err := c.Split(prefixes); err != nil {
 		return err
 	}
-	var missing []string
-	for _, prefix := range prefixes[1:] {
-		if key := boundary(prefix); c.topology.Load().region(prefix).Start != key {
-			missing = append(missing, key)
-		}
-	}
-	if missing == nil {
-		return nil
-	}
-	err := c.send(http.MethodPost, "regions/split", map[string]any{"split_keys": missing})
-	return errors.Join(fmt.Errorf("no region starts at %v", missing), err)
+	return c.healthy()
 }
 
 // pauseSchedulers keeps PD from moving leaders for a time, which replaces that of an earlier call.
@@ -262,68 +200,45 @@ func (c *cluster) pauseSchedulers(seconds int) error {
 }
 
 // placeLeaders succeeds once the regions are led by the nodes in turn, and otherwise asks for the missing transfers.
-func (c *cluster) placeLeaders(nodes []*server) (err error) {
-	if err := errors.Join(c.pauseSchedulers(60), c.split()); err != nil {
+func (c *cluster) placeLeaders(nodes []*launch.Server) (err error) {
+	if err := errors.Join(c.pauseSchedulers(60), c.restoreRegions()); err != nil {
 		return err
 	}
+	t := c.topology.Load()
 	for i, prefix := range prefixes {
-		node, region := nodes[i%len(nodes)], c.topology.Load().region(prefix)
-		if region.Leader.Store != node.store {
-			order := map[string]any{"name": "transfer-leader", "region_id": region.ID, "to_store_id": node.store}
-			err = errors.Join(err, fmt.Errorf("%s does not lead region %d", node.name, region.ID), c.send(http.MethodPost, "operators", order))
+		node, region := nodes[i%len(nodes)], t.region(prefix)
+		if region.Leader.Store != t.store(node) {
+			operator := map[string]any{"name": "transfer-leader", "region_id": region.ID, "to_store_id": t.store(node)}
+			err = errors.Join(err, fmt.Errorf("%s does not lead region %d", node.Name, region.ID), c.send(http.MethodPost, "operators", operator))
 		}
 	}
 	return err
 }
 
 // replace removes a dead member from PD, and adds one with a new name, address and disk.
-func (c *cluster) replace(ctx context.Context, dead *server) error {
-	c.members = slices.DeleteFunc(c.members, func(s *server) bool { return s == dead })
+func (c *cluster) replace(ctx context.Context, dead *launch.Server) error {
+	c.Members = slices.DeleteFunc(c.Members, func(s *launch.Server) bool { return s == dead })
 	t := *c.topology.Load()
-	t.members = addresses(c.members)
+	t.members = launch.Addresses(c.Members)
 	c.topology.Store(&t)
-	err := until(ctx, "PD removes "+dead.name, func() error {
+	err := until(ctx, "PD removes "+dead.Name, func() error {
 		var list struct{ Members []struct{ Name string } }
-		if pdapi.Member(c.members[0].Address).Get("members", &list) == nil && len(list.Members) == 2 {
+		if c.API().Get("members", &list) == nil && len(list.Members) == 2 {
 			return nil
 		}
-		return c.send(http.MethodDelete, "members/name/"+dead.name, nil)
+		return c.send(http.MethodDelete, "members/name/"+dead.Name, nil)
 	})
 	if err != nil {
 		return err
 	}
-	member, err := c.newMember()
+	member, err := c.AddMember()
 	if err != nil {
 		return err
 	}
-	member.Arguments = append(member.Arguments, "--join", "http://"+strings.Join(t.members, ",http://"))
-	if err := member.Start(); err != nil {
-		return err
-	}
-	return errors.Join(until(ctx, member.name+" joins", c.healthy), dead.remove())
+	return errors.Join(until(ctx, member.Name+" joins", c.healthy), c.remove(dead))
 }
 
 // until repeats an attempt until it succeeds, for at most 90 s.
 func until(ctx context.Context, what string, attempt func() error) error {
-	for end := time.Now().Add(90 * time.Second); ; {
-		err := attempt()
-		if err == nil {
-			return nil
-		}
-		if time.Now().After(end) {
-			return fmt.Errorf("timed out waiting until %s: %w", what, err)
-		}
-		if err := sleep(ctx, 250*time.Millisecond); err != nil {
-			return err
-		}
-	}
-}
-
-func sleep(ctx context.Context, duration time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	case <-time.After(duration):
-		return nil
-	}
+	return wait.Until(ctx, what, 90*time.Second, 250*time.Millisecond, attempt)
 }

@@ -11,6 +11,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/launch"
+	"basalt/tests/interop/client-go/internal/wait"
+
 	"github.com/tikv/client-go/v2/config"
 	"google.golang.org/grpc"
 )
@@ -56,7 +59,7 @@ func (h *harness) wrongAnswer(format string, arguments ...any) {
 }
 
 func (h *harness) connect(ctx context.Context) (err error) {
-	pd := addresses(h.cluster.members)
+	pd := launch.Addresses(h.cluster.Members)
 	if h.stock, err = connect(ctx, pd, config.DefaultPDClient().PDServerTimeout, 2**hold+calm); err != nil {
 		return err
 	}
@@ -87,7 +90,7 @@ func (h *harness) startLoad(ctx context.Context, probeFailures *journal) (stop f
 	for worker := range rawWorkers + bankWorkers {
 		c, random := []*clients{h.stock, h.tuned}[worker%2], rand.New(rand.NewPCG(*seed, uint64(worker+1)))
 		spawn(func() {
-			for sleep(ctx, time.Duration(random.IntN(200))*time.Millisecond) == nil {
+			for wait.Sleep(ctx, time.Duration(random.IntN(200))*time.Millisecond) == nil {
 				switch {
 				case worker < rawWorkers:
 					h.registers.step(ctx, c, worker, random)
@@ -104,7 +107,7 @@ func (h *harness) startLoad(ctx context.Context, probeFailures *journal) (stop f
 	}
 	spawn(func() {
 		const tick = 50 * time.Millisecond
-		for last := elapsed(); sleep(ctx, tick) == nil; last = elapsed() {
+		for last := elapsed(); wait.Sleep(ctx, tick) == nil; last = elapsed() {
 			h.lag.Store(max(h.lag.Load(), int64(elapsed()-last-tick)))
 		}
 	})
@@ -133,11 +136,11 @@ func (h *harness) awaitProgress(ctx context.Context) error {
 // prepare chooses the target. A node as "leader" leads five of the seven regions, and as "follower" none.
 // The schedulers resume a few seconds into the fault, so that it meets these leaders.
 func (h *harness) prepare(ctx context.Context, k kind, role string) (*fault, error) {
-	nodes := slices.Clone(h.cluster.nodes)
+	nodes := slices.Clone(h.cluster.Nodes)
 	h.random.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
 	layout := nodes
 	if !k.onPD() && role == "leader" {
-		layout = []*server{nodes[0], nodes[0], nodes[1], nodes[0], nodes[0], nodes[0], nodes[2]}
+		layout = []*launch.Server{nodes[0], nodes[0], nodes[1], nodes[0], nodes[0], nodes[0], nodes[2]}
 	} else if !k.onPD() {
 		layout = nodes[1:]
 	}
@@ -145,7 +148,7 @@ func (h *harness) prepare(ctx context.Context, k kind, role string) (*fault, err
 		return nil, err
 	}
 	h.registers.nextKeys()
-	if err := errors.Join(h.awaitProgress(ctx), sleep(ctx, time.Duration(h.random.IntN(500))*time.Millisecond)); err != nil {
+	if err := errors.Join(h.awaitProgress(ctx), wait.Sleep(ctx, time.Duration(h.random.IntN(500))*time.Millisecond)); err != nil {
 		return nil, err
 	}
 	if err := until(ctx, "the pause is shortened", func() error { return h.cluster.pauseSchedulers(4) }); err != nil {
@@ -154,14 +157,14 @@ func (h *harness) prepare(ctx context.Context, k kind, role string) (*fault, err
 	if !k.onPD() {
 		return &fault{harness: h, target: nodes[0], peers: names(nodes, nodes[0])}, nil
 	}
-	var target *server
+	var target *launch.Server
 	if err := until(ctx, "PD has a leader", func() (err error) { target, err = h.cluster.leader(); return err }); err != nil {
 		return nil, err
 	}
-	if members := h.cluster.members; role == "follower" {
+	if members := h.cluster.Members; role == "follower" {
 		target = members[(slices.Index(members, target)+1+h.random.IntN(2))%len(members)]
 	}
-	return &fault{harness: h, target: target, peers: names(h.cluster.members, target)}, nil
+	return &fault{harness: h, target: target, peers: names(h.cluster.Members, target)}, nil
 }
 
 // inject runs one fault. Outages count from its start until the cluster has recovered from its healing.
@@ -170,11 +173,11 @@ func (h *harness) inject(ctx context.Context, k kind, role string) error {
 	if err != nil {
 		return err
 	}
-	say("%s of %s, a %s (raw keys */register/%d)", k.name, f.target.name, role, h.registers.generation)
+	say("%s of %s, a %s (raw keys */register/%d)", k.name, f.target.Name, role, h.registers.generation)
 	h.lag.Store(0)
 	from := elapsed()
 	if err = k.run(f, ctx); err == nil {
-		err = errors.Join(sleep(ctx, calm), until(ctx, "the cluster is healthy", h.cluster.healthy))
+		err = errors.Join(wait.Sleep(ctx, calm), until(ctx, "the cluster is healthy", h.cluster.healthy))
 	}
 	if err == nil {
 		err = h.awaitProgress(ctx)
@@ -190,7 +193,7 @@ func (h *harness) inject(ctx context.Context, k kind, role string) error {
 
 // run takes the kinds in a random order, each in every role, until the time is over and each has had its turn.
 func (h *harness) run(ctx context.Context, selected []kind, roles []string) (err error) {
-	dir := h.cluster.dir
+	dir := h.cluster.Dir
 	bankHistory, bankErr := createJournal(filepath.Join(dir, "bank.jsonl"))
 	probeFailures, probeErr := createJournal(filepath.Join(dir, "probes.jsonl"))
 	h.bank = newBank(newLedger(h.wrongAnswer), bankHistory)

@@ -9,6 +9,9 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"basalt/tests/interop/client-go/internal/launch"
+	"basalt/tests/interop/client-go/internal/wait"
 )
 
 const (
@@ -67,7 +70,7 @@ func matching(words string) (found []kind, err error) {
 // fault is one use of a kind.
 type fault struct {
 	*harness
-	target *server
+	target *launch.Server
 	// peers are the other nodes for a node, and the other members for a PD member.
 	peers []string
 	// missed describes a requirement of this kind that the cluster did not meet.
@@ -75,49 +78,49 @@ type fault struct {
 }
 
 func (f *fault) kill(ctx context.Context) error {
-	f.target.kill()
-	if err := sleep(ctx, *hold); err != nil {
+	f.target.Stop(syscall.SIGKILL)
+	if err := wait.Sleep(ctx, *hold); err != nil {
 		return err
 	}
-	return f.cluster.startServer(f.target)
+	return f.cluster.StartServer(f.target)
 }
 
 func (f *fault) freeze(ctx context.Context) error {
 	if err := f.target.Signal(syscall.SIGSTOP); err != nil {
 		return err
 	}
-	return errors.Join(sleep(ctx, *hold), f.target.Signal(syscall.SIGCONT))
+	return errors.Join(wait.Sleep(ctx, *hold), f.target.Signal(syscall.SIGCONT))
 }
 
 func (f *fault) cut(ctx context.Context, links ...link) error {
 	f.cluster.network.cut(links...)
 	// These swaps reach a leader that does not know of the cut yet.
-	wait := f.registers.swapNewKeys(ctx, f.stock)
-	defer wait()
+	awaitSwaps := f.registers.swapNewKeys(ctx, f.stock)
+	defer awaitSwaps()
 	defer f.cluster.network.heal()
-	return sleep(ctx, *hold)
+	return wait.Sleep(ctx, *hold)
 }
 
 func (f *fault) isolate(ctx context.Context) error {
-	return f.cut(ctx, both(f.target.name, append(names(f.cluster.all, f.target), client))...)
+	return f.cut(ctx, both(f.target.Name, append(names(f.cluster.All, f.target), client))...)
 }
 
 func (f *fault) partition(ctx context.Context) error {
-	return f.cut(ctx, both(f.target.name, f.peers)...)
+	return f.cut(ctx, both(f.target.Name, f.peers)...)
 }
 
 func (f *fault) oneWay(ctx context.Context) error {
-	return f.cut(ctx, link{f.peers[0], f.target.name}, link{f.peers[1], f.target.name})
+	return f.cut(ctx, link{f.peers[0], f.target.Name}, link{f.peers[1], f.target.Name})
 }
 
 func (f *fault) withoutPD(ctx context.Context) error {
-	return f.cut(ctx, both(f.target.name, names(f.cluster.members, nil))...)
+	return f.cut(ctx, both(f.target.Name, names(f.cluster.Members, nil))...)
 }
 
 func (f *fault) narrow(ctx context.Context) error {
-	links := both(f.target.name, f.peers)
+	links := both(f.target.Name, f.peers)
 	// With a wide link left, a leader that the put unseats would hide behind its successor.
-	if f.cluster.topology.Load().region(largePrefix).Leader.Store == f.target.store {
+	if t := f.cluster.topology.Load(); t.region(largePrefix).Leader.Store == t.store(f.target) {
 		links = append(links, both(f.peers[0], f.peers[1:])...)
 	}
 	f.cluster.network.narrow(narrowBytesPerSecond, links...)
@@ -132,45 +135,45 @@ func (f *fault) narrow(ctx context.Context) error {
 	if err := f.stock.raw.Put(limited, []byte(largePrefix+"/large"), value); err != nil && ctx.Err() == nil {
 		f.missed = fmt.Sprintf("the 6 MiB put did not succeed in %v: %.200v", largeWriteLimit, err)
 	}
-	return sleep(ctx, time.Until(end))
+	return wait.Sleep(ctx, time.Until(end))
 }
 
 // hangDisk lasts twice as long as other faults, because PD may serve for seconds before it needs its disk.
 func (f *fault) hangDisk(ctx context.Context) error {
-	if err := f.target.disk.freeze(); err != nil {
+	if err := f.cluster.disks[f.target].freeze(); err != nil {
 		return err
 	}
-	wait := f.registers.swapNewKeys(ctx, f.stock)
-	defer wait()
-	return errors.Join(sleep(ctx, 2**hold), f.target.disk.thaw())
+	awaitSwaps := f.registers.swapNewKeys(ctx, f.stock)
+	defer awaitSwaps()
+	return errors.Join(wait.Sleep(ctx, 2**hold), f.cluster.disks[f.target].thaw())
 }
 
 func (f *fault) replace(ctx context.Context) error {
 	end := time.Now().Add(*hold)
-	f.target.kill()
+	f.target.Stop(syscall.SIGKILL)
 	if err := f.cluster.replace(ctx, f.target); err != nil {
 		return err
 	}
-	return sleep(ctx, time.Until(end))
+	return wait.Sleep(ctx, time.Until(end))
 }
 
 // stepClock steps the target's clock and makes it the leader. Locks expire by the physical part of timestamps, so that
 // must keep advancing.
 func (f *fault) stepClock(ctx context.Context, step time.Duration) error {
-	if err := f.target.clock.set(step); err != nil {
+	if err := f.cluster.clock(f.target).set(step); err != nil {
 		return err
 	}
-	err := until(ctx, f.target.name+" leads", func() error {
+	err := until(ctx, f.target.Name+" leads", func() error {
 		if leader, err := f.cluster.leader(); err != nil || leader == f.target {
 			return err
 		}
-		return errors.Join(errors.New("another member leads"), f.cluster.send(http.MethodPost, "leader/transfer/"+f.target.name, nil))
+		return errors.Join(errors.New("another member leads"), f.cluster.send(http.MethodPost, "leader/transfer/"+f.target.Name, nil))
 	})
 	if err != nil {
 		return err
 	}
 	first, err := f.direct.physicalTime(ctx)
-	if err := errors.Join(err, sleep(ctx, *hold)); err != nil {
+	if err := errors.Join(err, wait.Sleep(ctx, *hold)); err != nil {
 		return err
 	}
 	last, err := f.direct.physicalTime(ctx)
@@ -184,7 +187,7 @@ func (f *fault) clockBack(ctx context.Context) error {
 	if err := f.stepClock(ctx, -clockStep); err != nil {
 		return err
 	}
-	return f.target.clock.set(0)
+	return f.cluster.clock(f.target).set(0)
 }
 
 // clockForward also checks that timestamps ignore the step, which no node confirms.
@@ -194,7 +197,7 @@ func (f *fault) clockForward(ctx context.Context) error {
 	}
 	now, err := f.direct.physicalTime(ctx)
 	if lead := time.Until(now); err == nil && lead > clockStep/2 {
-		f.missed = fmt.Sprintf("timestamps followed the clock of %s, and are %v ahead", f.target.name, lead)
+		f.missed = fmt.Sprintf("timestamps followed the clock of %s, and are %v ahead", f.target.Name, lead)
 	}
-	return errors.Join(err, f.target.clock.set(0))
+	return errors.Join(err, f.cluster.clock(f.target).set(0))
 }

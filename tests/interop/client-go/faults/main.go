@@ -91,7 +91,7 @@ func main() {
 	refuse(err)
 	dir, err := os.MkdirTemp("", "basalt-faults-")
 	refuse(err)
-	c := &cluster{binary: *binaryPath, dir: dir, network: newNetwork(), ownDisks: slices.ContainsFunc(selected, kind.needsDisk)}
+	c := newCluster(dir, slices.ContainsFunc(selected, kind.needsDisk))
 	if slices.ContainsFunc(selected, kind.needsClock) {
 		c.clockstep, err = filepath.Abs(*clockstep)
 		refuse(err)

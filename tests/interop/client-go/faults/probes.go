@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"sync"
 	"time"
+
+	"basalt/tests/interop/client-go/internal/wait"
 )
 
 const (
@@ -75,7 +77,7 @@ func newProbes(d *direct, c *clients) (probes []*probe) {
 func (p *probe) run(ctx context.Context, failures *journal) {
 	var writes sync.WaitGroup
 	defer writes.Wait()
-	for number := 0; sleep(ctx, probeInterval) == nil; number++ {
+	for number := 0; wait.Sleep(ctx, probeInterval) == nil; number++ {
 		writes.Go(func() {
 			limited, cancel := context.WithTimeout(ctx, p.deadline)
 			defer cancel()

@@ -82,7 +82,7 @@ func (h *harness) judgeBank(v *verdict.List) {
 
 // judgeRegisters saves the raw history, and Porcupine's drawing of each key that is not linearizable.
 func (h *harness) judgeRegisters(v *verdict.List) error {
-	saved, err := createJournal(filepath.Join(h.cluster.dir, "raw.jsonl"))
+	saved, err := createJournal(filepath.Join(h.cluster.Dir, "raw.jsonl"))
 	if err != nil {
 		return err
 	}
@@ -102,7 +102,7 @@ func (h *harness) judgeRegisters(v *verdict.List) error {
 		if results[result]++; result == porcupine.Ok {
 			continue
 		}
-		drawing := filepath.Join(h.cluster.dir, strings.ReplaceAll(key, "/", "-")+".html")
+		drawing := filepath.Join(h.cluster.Dir, strings.ReplaceAll(key, "/", "-")+".html")
 		if err := porcupine.VisualizePath(registerModel, info, drawing); err != nil {
 			return err
 		}

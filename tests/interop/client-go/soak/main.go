@@ -17,6 +17,7 @@ import (
 	"syscall"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/launch"
 	"basalt/tests/interop/client-go/internal/process"
 	"basalt/tests/interop/client-go/internal/verdict"
 
@@ -90,7 +91,7 @@ func main() {
 	var c cluster
 	var v verdict.List
 	err = run(&c, dir, bitflips, &v)
-	c.kill()
+	c.Kill()
 	good, bad := succeeded.Load(), failed.Load()
 	v.Add(err == nil, "the run and the final comparison finish", "error: %v", err)
 	v.Add(wrong.Load() == 0, "no wrong answer", "%d", wrong.Load())
@@ -185,10 +186,11 @@ func run(c *cluster, dir string, bitflips bool, v *verdict.List) error {
 			config += key + " = " + value + "\n"
 		}
 	}
-	if err := c.start(*binaryPath, dir, config); err != nil {
+	c.Options = launch.Options{Binary: *binaryPath, Dir: dir, MemberCount: 1, Cores: 1, NodeConfig: config}
+	if err := c.Start(context.Background()); err != nil {
 		return err
 	}
-	workers, err := connect(c.pd.Address, dir)
+	workers, err := connect(c.Members[0].Address, dir)
 	if err != nil {
 		return err
 	}
@@ -198,7 +200,7 @@ func run(c *cluster, dir string, bitflips bool, v *verdict.List) error {
 	fmt.Printf("loaded %d MiB\n", *liveMiB)
 	duration, random := time.Duration(*minutes*float64(time.Minute)), rand.New(rand.NewPCG(*seed, workerCount))
 	if bitflips {
-		node := c.nodes[random.IntN(3)]
+		node := c.Nodes[random.IntN(3)]
 		// A clean stop flushes the loaded data to SSTs.
 		if err := node.Restart(syscall.SIGTERM); err != nil {
 			return err
@@ -223,9 +225,9 @@ func run(c *cluster, dir string, bitflips bool, v *verdict.List) error {
 	// A split, merge or leader change can interrupt the check. Replicas that differ fail every attempt.
 	err = retry(c.consistency)
 	v.Add(err == nil, "replicas are equal", "error: %v", err)
-	for _, node := range c.nodes {
+	for _, node := range c.Nodes {
 		if !bitflips {
-			v.Add(node.PeakBytes() <= 512*mib, filepath.Base(node.Dir)+" peak memory <= 512 MiB", "%.0f MiB", node.PeakBytes()/mib)
+			v.Add(node.PeakBytes() <= 512*mib, node.Name+" peak memory <= 512 MiB", "%.0f MiB", node.PeakBytes()/mib)
 		}
 	}
 	return compared

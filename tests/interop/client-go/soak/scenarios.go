@@ -13,7 +13,7 @@ import (
 	"syscall"
 	"time"
 
-	"basalt/tests/interop/client-go/internal/pdapi"
+	"basalt/tests/interop/client-go/internal/launch"
 	"basalt/tests/interop/client-go/internal/verdict"
 
 	"github.com/docker/go-units"
@@ -22,7 +22,7 @@ import (
 // cpuPerOperation measures the nodes' CPU microseconds per successful request for a period.
 func (c *cluster) cpuPerOperation(period time.Duration) float64 {
 	total := func() (sum float64) {
-		for _, node := range c.nodes {
+		for _, node := range c.Nodes {
 			sum += node.CPUSeconds()
 		}
 		return sum
@@ -37,12 +37,12 @@ func (c *cluster) restarts(duration time.Duration, random *rand.Rand, v *verdict
 	window := duration / 6
 	first := c.cpuPerOperation(window)
 	for round, end := 0, time.Now().Add(3*window+window/2); time.Now().Before(end); round++ {
-		nodes, signal := c.nodes, syscall.SIGTERM
+		nodes, signal := c.Nodes, syscall.SIGTERM
 		if round%3 != 0 {
-			nodes, signal = []*server{c.nodes[random.IntN(3)]}, syscall.SIGKILL
+			nodes, signal = []*launch.Server{c.Nodes[random.IntN(3)]}, syscall.SIGKILL
 		}
 		for _, node := range nodes {
-			fmt.Printf("restarting %s (%v)\n", filepath.Base(node.Dir), signal)
+			fmt.Printf("restarting %s (%v)\n", node.Name, signal)
 			if err := node.Restart(signal); err != nil {
 				return err
 			}
@@ -60,7 +60,7 @@ func (c *cluster) restarts(duration time.Duration, random *rand.Rand, v *verdict
 
 func (c *cluster) space(live float64) (v verdict.List) {
 	near := func(a, b float64) bool { return math.Abs(a-b) <= b/4 }
-	count, size, _ := c.regions()
+	count, size := c.regions()
 	v.Add(near(size, live), "region sizes within 25 % of live data", "%.0f MiB in %d regions, %.0f MiB live", size/mib, count, live/mib)
 	var answer struct {
 		Stores []struct {
@@ -70,19 +70,18 @@ func (c *cluster) space(live float64) (v verdict.List) {
 			}
 		}
 	}
-	err := pdapi.Member(c.pd.Address).Get("stores", &answer)
-	for _, node := range c.nodes {
-		name := filepath.Base(node.Dir)
-		_, ssts := node.files(".sst")
-		_, log := node.files(".raftlog")
-		v.Add(ssts <= 2*live, name+" SSTs <= 2 x live data", "%.0f MiB: %.2f x", ssts/mib, ssts/live)
+	err := c.API().Get("stores", &answer)
+	for _, node := range c.Nodes {
+		_, ssts := files(node, ".sst")
+		_, log := files(node, ".raftlog")
+		v.Add(ssts <= 2*live, node.Name+" SSTs <= 2 x live data", "%.0f MiB: %.2f x", ssts/mib, ssts/live)
 		var used int64
 		for _, s := range answer.Stores {
 			if s.Store.Address == node.Address {
 				used, err = units.RAMInBytes(s.Status.Used)
 			}
 		}
-		v.Add(err == nil && near(float64(used), ssts+log), name+" used_size within 25 % of files", "%d MiB, files %.0f MiB", used/mib, (ssts+log)/mib)
+		v.Add(err == nil && near(float64(used), ssts+log), node.Name+" used_size within 25 % of files", "%d MiB, files %.0f MiB", used/mib, (ssts+log)/mib)
 	}
 	return v
 }
@@ -114,13 +113,13 @@ func flipBit(path string, random *rand.Rand) (bool, error) {
 	return true, file.Sync()
 }
 
-func flipBits(node *server, flips int, duration time.Duration, random *rand.Rand) error {
+func flipBits(node *launch.Server, flips int, duration time.Duration, random *rand.Rand) error {
 	end := time.Now().Add(2*duration + time.Minute)
 	for done := 0; done < flips; time.Sleep(duration / time.Duration(flips)) {
 		if time.Now().After(end) {
 			return fmt.Errorf("only %d of %d bits were flipped: the node has no SSTs", done, flips)
 		}
-		paths, _ := node.files(".sst")
+		paths, _ := files(node, ".sst")
 		paths = slices.DeleteFunc(paths, func(path string) bool { return !strings.HasSuffix(filepath.Dir(path), "/engine") })
 		if len(paths) == 0 {
 			continue
@@ -137,16 +136,16 @@ func flipBits(node *server, flips int, duration time.Duration, random *rand.Rand
 }
 
 // repaired waits until the node has had no corrupt range for several scrub intervals, then restarts it.
-func (c *cluster) repaired(node *server, limit time.Duration, v *verdict.List) {
+func (c *cluster) repaired(node *launch.Server, limit time.Duration, v *verdict.List) {
 	since := time.Now()
 	clean := waitFor(limit, func() bool {
-		if _, _, healthy := c.regions(); !healthy || node.metric("basalt_shard_corrupt_ranges") != 0 {
+		if c.CheckRegions() != nil || metric(node, "basalt_shard_corrupt_ranges") != 0 {
 			since = time.Now()
 		}
 		return time.Since(since) > 20*time.Second
 	})
-	v.Add(clean, "healthy replicas, no corrupt range", "%.0f corrupt ranges", node.metric("basalt_shard_corrupt_ranges"))
-	found := node.metric("basalt_shard_corruptions_total")
+	v.Add(clean, "healthy replicas, no corrupt range", "%.0f corrupt ranges", metric(node, "basalt_shard_corrupt_ranges"))
+	found := metric(node, "basalt_shard_corruptions_total")
 	v.Add(found > 0, "corruption was detected", "%.0f times", found)
 	err := node.Restart(syscall.SIGTERM)
 	if err == nil {

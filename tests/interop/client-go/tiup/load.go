@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"basalt/tests/interop/client-go/internal/check"
+	"basalt/tests/interop/client-go/internal/launch"
 
 	"github.com/pingcap/log"
 	"github.com/tikv/client-go/v2/txnkv"
@@ -33,7 +34,7 @@ func startLoad(c *cluster, dir string) *load {
 	logger, properties, err := log.InitLogger(&log.Config{Level: "info", File: log.FileLogConfig{Filename: filepath.Join(dir, "client.log")}})
 	check.Must(err, "the client's log")
 	log.ReplaceGlobals(logger, properties)
-	client, err := txnkv.NewClient(c.pdAddresses())
+	client, err := txnkv.NewClient(launch.Addresses(c.Members))
 	check.Must(err, "a client")
 	l := &load{client: client}
 	l.writers.Add(regionCount)
@@ -69,7 +70,7 @@ func (l *load) takeLongestGap() time.Duration {
 	for region := range before {
 		before[region] = l.counts[region].Load()
 	}
-	until("writes", writePause, func() error {
+	until("each region has a new write", writePause, func() error {
 		for region, count := range before {
 			if l.counts[region].Load() == count {
 				return fmt.Errorf("%s has none", prefix(region))

@@ -3,6 +3,7 @@
 package main
 
 import (
+	"context"
 	"flag"
 	"fmt"
 	"os"
@@ -11,6 +12,7 @@ import (
 
 	"basalt/tests/interop/client-go/internal/check"
 	"basalt/tests/interop/client-go/internal/process"
+	"basalt/tests/interop/client-go/internal/wait"
 )
 
 func main() {
@@ -37,7 +39,7 @@ func main() {
 		c.reload(report)
 	}
 	c.display()
-	until("healthy regions", time.Second, c.healthy)
+	until("the regions are healthy", time.Second, c.CheckRegions)
 	report("end")
 	fmt.Printf("%d writes, none failed or lost\n", load.finish())
 	if longest > *gapMax {
@@ -46,18 +48,14 @@ func main() {
 	if process.UnexpectedExits.Load() > 0 {
 		check.Fail("a server exited by itself")
 	}
-	c.stop()
+	c.Kill()
 	check.Must(os.RemoveAll(dir), "removing the directory")
 	fmt.Println("ok")
 }
 
 // until repeats an attempt at an interval, and ends the program if none succeeds in two minutes.
 func until(what string, interval time.Duration, attempt func() error) {
-	deadline := time.Now().Add(2 * time.Minute)
-	for err := attempt(); err != nil; err = attempt() {
-		if time.Now().After(deadline) {
-			check.Fail("waiting for %s: %v", what, err)
-		}
-		time.Sleep(interval)
+	if err := wait.Until(context.Background(), what, 2*time.Minute, interval, attempt); err != nil {
+		check.Fail("%v", err)
 	}
 }

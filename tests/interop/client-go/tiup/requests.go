@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"basalt/tests/interop/client-go/internal/check"
+	"basalt/tests/interop/client-go/internal/launch"
 	"basalt/tests/interop/client-go/internal/pdapi"
 )
 
@@ -32,61 +33,61 @@ func probe(address, path string) error {
 
 // display requires what makes TiUP list every server as Up.
 func (c *cluster) display() {
-	for _, member := range c.members {
-		check.Must(probe(member.Address, "/pd/ping"), member.name)
-		check.Must(probe(member.Address, "/pd/api/v1/leader"), member.name)
+	for _, member := range c.Members {
+		check.Must(probe(member.Address, "/pd/ping"), member.Name)
+		check.Must(probe(member.Address, "/pd/api/v1/leader"), member.Name)
 	}
-	for _, node := range c.nodes {
+	for _, node := range c.Nodes {
 		if state := c.storeOf(node).State; state != "Up" {
-			check.Fail("%s is %s", node.name, state)
+			check.Fail("%s is %s", node.Name, state)
 		}
 	}
 }
 
 // reload restarts PD's followers, its leader and the nodes, and calls done after each.
 func (c *cluster) reload(done func(name string)) {
-	var deferred []*server
-	for _, member := range c.members {
+	var deferred []*launch.Server
+	for _, member := range c.Members {
 		if c.leads(member) {
 			deferred = append(deferred, member)
 			continue
 		}
 		c.restartMember(member)
-		done(member.name)
+		done(member.Name)
 	}
 	for _, member := range deferred {
 		c.restartMember(member)
-		done(member.name)
+		done(member.Name)
 	}
 	limit := c.leaderScheduleLimit()
 	c.setLeaderScheduleLimit(limit + 32)
-	for _, node := range c.nodes {
+	for _, node := range c.Nodes {
 		c.restartNode(node)
-		done(node.name)
+		done(node.Name)
 	}
 	c.setLeaderScheduleLimit(limit)
 }
 
-func (c *cluster) leads(member *server) bool {
+func (c *cluster) leads(member *launch.Server) bool {
 	var leader struct{ Name string }
 	check.Must(c.get("leader", &leader), "PD's leader")
-	return leader.Name == member.name
+	return leader.Name == member.Name
 }
 
-func (c *cluster) restartMember(member *server) {
+func (c *cluster) restartMember(member *launch.Server) {
 	if c.leads(member) {
 		check.Must(c.send(http.MethodPost, "leader/resign", nil), "resigning")
-		until("another PD leader", evictionPoll, func() error {
+		until("another member leads", evictionPoll, func() error {
 			var leader struct{ Name string }
-			if err := c.get("leader", &leader); err != nil || leader.Name != member.name {
+			if err := c.get("leader", &leader); err != nil || leader.Name != member.Name {
 				return err
 			}
-			return fmt.Errorf("%s still leads", member.name)
+			return fmt.Errorf("%s still leads", member.Name)
 		})
 	}
-	member.restart()
+	restart(member)
 	for _, path := range []string{"/pd/ping", "/pd/api/v2/ready"} {
-		until(member.name, startPoll, func() error { return probe(member.Address, path) })
+		until(member.Name+" is up", startPoll, func() error { return probe(member.Address, path) })
 	}
 }
 
@@ -108,24 +109,24 @@ func (c *cluster) setLeaderScheduleLimit(limit int) {
 	}
 }
 
-func (c *cluster) storeOf(node *server) store {
+func (c *cluster) storeOf(node *launch.Server) store {
 	type item struct{ Store store }
 	var list struct{ Stores []item }
 	check.Must(c.get("stores?state=0&state=1&state=2", &list), "the stores")
 	index := slices.IndexFunc(list.Stores, func(i item) bool { return i.Store.Address == node.Address })
 	if index < 0 {
-		check.Fail("PD does not list %s", node.name)
+		check.Fail("PD does not list %s", node.Name)
 	}
 	return list.Stores[index].Store
 }
 
 // leaderCount reads only the first series, and as an integer.
-func leaderCount(node *server) int {
-	page, err := pdapi.Fetch(http.MethodGet, "http://"+node.status+"/metrics", nil)
-	check.Must(err, node.name)
+func leaderCount(node *launch.Server) int {
+	page, err := pdapi.Fetch(http.MethodGet, "http://"+node.Status+"/metrics", nil)
+	check.Must(err, node.Name)
 	series := leaderSeries.FindSubmatch(page)
 	if series == nil {
-		check.Fail("%s has no leader count in its metrics", node.name)
+		check.Fail("%s has no leader count in its metrics", node.Name)
 	}
 	count, err := strconv.Atoi(string(series[1]))
 	check.Must(err, "the leader count")
@@ -133,20 +134,20 @@ func leaderCount(node *server) int {
 }
 
 // restartNode does not wait for leaders to return to the node, which only newer versions of TiUP do.
-func (c *cluster) restartNode(node *server) {
+func (c *cluster) restartNode(node *launch.Server) {
 	const evict = "evict-leader-scheduler"
 	if leaderCount(node) == 0 {
-		node.restart()
+		restart(node)
 		return
 	}
 	id := c.storeOf(node).ID
 	check.Must(c.send(http.MethodPost, "schedulers", map[string]any{"name": evict, "store_id": id}), "evicting")
-	until("the eviction from "+node.name, evictionPoll, func() error {
+	until(node.Name+" has no leaders", evictionPoll, func() error {
 		if count := leaderCount(node); count > 0 {
 			return fmt.Errorf("%d leaders remain", count)
 		}
 		return nil
 	})
-	node.restart()
+	restart(node)
 	check.Must(c.send(http.MethodDelete, fmt.Sprintf("schedulers/%s-%d", evict, id), nil), "ending the eviction")
 }
