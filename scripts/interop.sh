@@ -36,7 +36,7 @@ build_clients() (
 )
 
 test_fault_checkers() {
-  nice go -C tests/interop/client-go test -p 2 -vet=off ./faults
+  nice go -C tests/interop/client-go test -p 2 -vet=off ./faults ./internal/bank
 }
 
 if ! use_go; then

@@ -12,7 +12,6 @@ import (
 	"github.com/tikv/client-go/v2/tikv"
 	"github.com/tikv/client-go/v2/tikvrpc"
 	"github.com/tikv/client-go/v2/txnkv"
-	"github.com/tikv/client-go/v2/txnkv/transaction"
 	"github.com/tikv/pd/client/opt"
 )
 
@@ -44,15 +43,6 @@ func connect(ctx context.Context, pd []string, pdTimeoutSeconds uint, deadline t
 	defer config.UpdateGlobal(func(c *config.Config) { c.PDClient.PDServerTimeout = pdTimeoutSeconds })()
 	txn, err := txnkv.NewClient(pd)
 	return &clients{raw.SetAtomicForCAS(true), txn, deadline}, err
-}
-
-// begin honours the context, unlike a plain Begin.
-func (c *clients) begin(ctx context.Context) (*transaction.KVTxn, error) {
-	ts, err := c.txn.GetTimestamp(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return c.txn.Begin(tikv.WithStartTS(ts))
 }
 
 // attempt is one RPC of a raw call.

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/bank"
 	"basalt/tests/interop/client-go/internal/launch"
 	"basalt/tests/interop/client-go/internal/wait"
 
@@ -41,7 +42,7 @@ type harness struct {
 	direct       *direct
 	probes       []*probe
 	registers    *registers
-	bank         *bank
+	bank         *teller
 	rounds       []round
 	wrongAnswers atomic.Int64
 	// lag is the longest delay of this program's own timer in the current round, in nanoseconds.
@@ -119,14 +120,14 @@ func (h *harness) startLoad(ctx context.Context, probeFailures *journal) (stop f
 
 // awaitProgress waits until every probe and workload has succeeded once more.
 func (h *harness) awaitProgress(ctx context.Context) error {
-	now, raw, transfers, audits := elapsed(), h.registers.progress(), h.bank.transfers.Load(), h.bank.audits.Load()
+	now, raw, transfers, audits := elapsed(), h.registers.progress(), len(h.bank.Receipts()), h.bank.audits.Load()
 	return until(ctx, "all workloads make progress", func() error {
 		for _, p := range h.probes {
 			if !p.succeededAfter(now) {
 				return fmt.Errorf("probe %s fails: see probes.jsonl", p.name)
 			}
 		}
-		if h.registers.progress() == raw || h.bank.transfers.Load() == transfers || h.bank.audits.Load() == audits {
+		if h.registers.progress() == raw || len(h.bank.Receipts()) == transfers || h.bank.audits.Load() == audits {
 			return errors.New("raw calls, transfers or audits fail: see raw.jsonl and bank.jsonl")
 		}
 		return nil
@@ -196,7 +197,7 @@ func (h *harness) run(ctx context.Context, selected []kind, roles []string) (err
 	dir := h.cluster.Dir
 	bankHistory, bankErr := createJournal(filepath.Join(dir, "bank.jsonl"))
 	probeFailures, probeErr := createJournal(filepath.Join(dir, "probes.jsonl"))
-	h.bank = newBank(newLedger(h.wrongAnswer), bankHistory)
+	h.bank = &teller{Bank: bank.New(txnPrefixes, accountsPerRegion, h.wrongAnswer), journal: bankHistory}
 	if err := errors.Join(bankErr, probeErr, logClientsTo(dir)); err != nil {
 		return err
 	}
@@ -205,6 +206,9 @@ func (h *harness) run(ctx context.Context, selected []kind, roles []string) (err
 		return err
 	}
 	if err := h.connect(ctx); err != nil {
+		return err
+	}
+	if err := until(ctx, "the accounts are open", func() error { return h.bank.open(ctx, h.stock) }); err != nil {
 		return err
 	}
 	stop := h.startLoad(ctx, probeFailures)
@@ -224,5 +228,5 @@ func (h *harness) run(ctx context.Context, selected []kind, roles []string) (err
 	if err := h.registers.readAll(ctx, h.stock); err != nil {
 		return err
 	}
-	return until(ctx, "the last audit succeeds", func() error { return h.bank.audit(ctx, h.stock) })
+	return until(ctx, "the books are read", func() error { return h.bank.checkBooks(ctx, h.stock) })
 }

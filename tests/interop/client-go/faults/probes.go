@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/txns"
 	"basalt/tests/interop/client-go/internal/wait"
 )
 
@@ -57,13 +58,13 @@ func newProbes(d *direct, c *clients) (probes []*probe) {
 	}
 	for _, prefix := range txnPrefixes {
 		add(prefix, "direct", serverTxn, outageLimit, func(ctx context.Context, key []byte) error { return d.commit(ctx, prefix, key) })
-		for _, protocol := range []string{twoPhase, asyncCommit} {
-			add(prefix, protocol, clientTxn, c.deadline, func(ctx context.Context, key []byte) error {
-				txn, err := c.begin(ctx)
+		for _, protocol := range []txns.Protocol{txns.TwoPhase, txns.AsyncCommit} {
+			add(prefix, string(protocol), clientTxn, c.deadline, func(ctx context.Context, key []byte) error {
+				txn, err := txns.Begin(ctx, c.txn)
 				if err != nil {
 					return err
 				}
-				useProtocol(txn, protocol)
+				protocol.Enable(txn)
 				if err := txn.Set(key, probeValue); err != nil {
 					return err
 				}

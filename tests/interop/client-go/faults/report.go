@@ -7,6 +7,7 @@ import (
 	"strings"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/txns"
 	"basalt/tests/interop/client-go/internal/verdict"
 
 	"github.com/anishathalye/porcupine"
@@ -74,9 +75,15 @@ func (h *harness) judgeRounds(v *verdict.List) {
 }
 
 func (h *harness) judgeBank(v *verdict.List) {
-	b := h.bank
-	v.Add(h.wrongAnswers.Load() == 0, "bank reads and timestamps are right", "%d wrong; %d audits, %d transfers", h.wrongAnswers.Load(), b.audits.Load(), b.transfers.Load())
-	two, async, one, pessimistic := b.commits[twoPhase].Load(), b.commits[asyncCommit].Load(), b.commits[onePhase].Load(), b.pessimistic.Load()
+	receipts, commits, pessimistic := h.bank.Receipts(), map[txns.Protocol]int{}, 0
+	for _, receipt := range receipts {
+		commits[receipt.Protocol]++
+		if receipt.Pessimistic {
+			pessimistic++
+		}
+	}
+	v.Add(h.wrongAnswers.Load() == 0, "bank reads and timestamps are right", "%d wrong; %d audits, %d transfers", h.wrongAnswers.Load(), h.bank.audits.Load(), len(receipts))
+	two, async, one := commits[txns.TwoPhase], commits[txns.AsyncCommit], commits[txns.OnePhase]
 	v.Add(min(two, async, one, pessimistic) > 0, "every commit protocol was used", "%d 2PC, %d async commit, %d 1PC; %d pessimistic", two, async, one, pessimistic)
 }
 

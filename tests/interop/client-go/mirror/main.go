@@ -96,8 +96,8 @@ func main() {
 		journal := openJournal(flag.Arg(2))
 		repeat(workers, func(ctx context.Context, _ int) error { return c.transfer(ctx, journal) })
 	case "audit":
-		auditor := auditor{clients: c, journal: openJournal(flag.Arg(2))}
-		repeat(1, func(ctx context.Context, _ int) error { return auditor.audit(ctx) })
+		journal := openJournal(flag.Arg(2))
+		repeat(1, func(ctx context.Context, _ int) error { return c.audit(ctx, journal) })
 	case "raw-write":
 		journal := openJournal(flag.Arg(2))
 		repeat(workers, func(ctx context.Context, worker int) error { return c.writeRaw(ctx, worker, journal) })

@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"basalt/tests/interop/client-go/internal/check"
+	"basalt/tests/interop/client-go/internal/txns"
 
 	"github.com/tikv/client-go/v2/kv"
 	"github.com/tikv/client-go/v2/util/codec"
@@ -18,12 +19,12 @@ const (
 var spareStart, spareEnd = []byte(sparePrefix), kv.PrefixNextKey([]byte(sparePrefix))
 
 func (c clients) fill(ctx context.Context) {
-	txn, err := c.begin(ctx)
+	txn, err := txns.Begin(ctx, c.txn)
 	check.Must(err, "a transaction")
 	var keys [][]byte
 	for number := range spareKeys {
 		keys = append(keys, fmt.Appendf(nil, "%s%03d", sparePrefix, number))
-		set(txn, keys[number], number)
+		check.Must(txn.Set(keys[number], fmt.Append(nil, number)), "buffering a write")
 	}
 	// A 1PC leaves no locks behind when the program ends.
 	txn.SetEnable1PC(true)
@@ -42,10 +43,10 @@ func (c clients) deleteRange(ctx context.Context) {
 }
 
 func (c clients) count(ctx context.Context, wanted int) {
-	txn, err := c.begin(ctx)
+	txn, err := txns.Begin(ctx, c.txn)
 	check.Must(err, "a transaction")
 	found := 0
-	scan(txn, sparePrefix, func(_, _ []byte) { found++ })
+	check.Must(txns.Scan(txn, spareStart, spareEnd, func(_, _ []byte) { found++ }), "scanning the spare keys")
 	if found != wanted {
 		check.Fail("there are %d spare keys, and should be %d", found, wanted)
 	}

@@ -12,6 +12,7 @@ import (
 
 const (
 	rawKeysPerWorker = 50
+	rawValueBytesMax = 500
 	// shortTTL, in seconds, expires during the test.
 	shortTTL = 2
 	// Long TTLs are different multiples of ttlStep seconds, so that half a step tells them apart.
@@ -34,7 +35,7 @@ func (c clients) writeRaw(ctx context.Context, worker int, journal journal) (err
 	if rand.IntN(5) == 0 {
 		err = c.raw.Delete(ctx, []byte(write.Key))
 	} else {
-		write.Value = fmt.Sprintf("%0*x", 1+rand.IntN(noteBytesMax), rand.Uint64())
+		write.Value = fmt.Sprintf("%0*x", 1+rand.IntN(rawValueBytesMax), rand.Uint64())
 		write.TTL = []uint64{0, 0, shortTTL, ttlStep, 2 * ttlStep, 3 * ttlStep}[rand.IntN(6)]
 		err = c.raw.PutWithTTL(ctx, []byte(write.Key), []byte(write.Value), write.TTL)
 	}

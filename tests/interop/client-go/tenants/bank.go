@@ -1,13 +1,11 @@
 package main
 
 import (
-	"fmt"
-	"math/rand"
-	"strconv"
+	"math/rand/v2"
 	"sync"
-	"sync/atomic"
 	"time"
 
+	"basalt/tests/interop/client-go/internal/bank"
 	"basalt/tests/interop/client-go/internal/check"
 
 	tikverr "github.com/tikv/client-go/v2/error"
@@ -16,103 +14,101 @@ import (
 )
 
 const (
-	accounts       = 20
-	openingBalance = 100
-	clerks         = 4
-	transfers      = 30
-	audits         = 10
+	accountsPerBranch = 10
+	amount            = 7
+	clerks            = 4
+	transfers         = 30
+	audits            = 10
 	// The TTL of abandoned locks, in milliseconds.
 	abandonedTTL = 300
 )
 
-func account(number int) []byte { return []byte(fmt.Sprintf("account-%02d", number)) }
+var (
+	branches = []string{"east", "west"}
+	books    = bank.New(branches, accountsPerBranch, check.Fail)
+)
 
-func (t *tenant) begin() *transaction.KVTxn {
-	txn, err := t.txn.Begin()
+func (t *tenant) begin() *bank.Txn {
+	txn, err := books.Begin(t.ctx, t.txn)
 	check.Must(err, "begin")
 	return txn
 }
 
 func (t *tenant) open() {
-	regions, err := t.txn.SplitRegions(t.ctx, [][]byte{account(accounts / 2)}, true, nil)
+	regions, err := t.txn.SplitRegions(t.ctx, [][]byte{[]byte(branches[1])}, true, nil)
 	check.Must(err, "split and scatter")
 	for _, region := range regions {
 		check.Must(t.txn.WaitScatterRegionFinish(t.ctx, region, 0), "wait for the scatter")
 	}
-	txn := t.begin()
-	for number := range accounts {
-		check.Must(txn.Set(account(number), []byte(strconv.Itoa(openingBalance))), "set")
-	}
-	check.Must(txn.Commit(t.ctx), "open the accounts")
+	check.Must(books.Open(t.ctx, t.txn), "open the accounts")
 	check.Must(t.raw.Put(t.ctx, rawKey, []byte(t.keyspace)), "raw put")
 }
 
 // move adds a transfer to txn.
-func (t *tenant) move(txn *transaction.KVTxn, from, to int) {
-	for number, amount := range map[int]int{from: -7, to: 7} {
-		value, err := txn.Get(t.ctx, account(number))
+func (t *tenant) move(txn *bank.Txn, transfer bank.Transfer) {
+	values := map[string][]byte{}
+	for _, key := range books.Keys(transfer) {
+		value, err := txn.KV.Get(t.ctx, key)
 		check.Must(err, "read a balance")
-		balance, err := strconv.Atoi(string(value))
-		check.Must(err, "parse a balance")
-		check.Must(txn.Set(account(number), []byte(strconv.Itoa(balance+amount))), "set")
+		values[string(key)] = value
 	}
+	check.Must(txn.Move(transfer, values), "set")
 }
 
-// transfer returns a write conflict, or ends the program at any other error.
-func (t *tenant) transfer(clerk int) error {
-	from := rand.Intn(accounts - 1)
-	to := from + 1 + rand.Intn(accounts-1-from)
+// transfer ends the program at any error but a write conflict.
+func (t *tenant) transfer(clerk int) {
+	// All transfers lock the lower account first, so none can deadlock.
+	from := rand.IntN(books.Size() - 1)
+	transfer := bank.Transfer{From: from, To: from + 1 + rand.IntN(books.Size()-1-from), Amount: amount}
 	txn := t.begin()
-	txn.SetEnableAsyncCommit(clerk%2 == 1)
-	txn.SetEnable1PC(clerk%2 == 1)
-	txn.SetPessimistic(clerk >= clerks/2)
+	txn.KV.SetEnableAsyncCommit(clerk%2 == 1)
+	txn.KV.SetEnable1PC(clerk%2 == 1)
+	txn.KV.SetPessimistic(clerk >= clerks/2)
 	var err error
-	for _, number := range []int{from, to} {
-		if txn.IsPessimistic() && err == nil {
+	for _, key := range books.Keys(transfer) {
+		if txn.KV.IsPessimistic() && err == nil {
 			// The transfer reads at its start timestamp, so any later write must be a conflict.
-			err = txn.LockKeys(t.ctx, kv.NewLockCtx(txn.StartTS(), kv.LockAlwaysWait, time.Now()), account(number))
+			err = txn.KV.LockKeys(t.ctx, kv.NewLockCtx(txn.KV.StartTS(), kv.LockAlwaysWait, time.Now()), key)
 		}
 	}
 	if err == nil {
-		t.move(txn, from, to)
-		err = txn.Commit(t.ctx)
+		t.move(txn, transfer)
+		_, err = txn.Commit(t.ctx)
 	} else {
-		check.Must(txn.Rollback(), "rollback")
+		check.Must(txn.KV.Rollback(), "rollback")
 	}
 	if !tikverr.IsErrWriteConflict(err) {
 		check.Must(err, "transfer")
 	}
-	return err
 }
 
 func (t *tenant) bank() {
 	var group sync.WaitGroup
-	var committed atomic.Int32
 	for clerk := range clerks {
 		group.Go(func() {
 			for range transfers {
-				if t.transfer(clerk) == nil {
-					committed.Add(1)
-				}
+				t.transfer(clerk)
 			}
 		})
 	}
 	group.Wait()
-	if committed.Load() < transfers {
-		check.Fail("only %d transfers have committed", committed.Load())
+	receipts := books.Receipts()
+	if len(receipts) < transfers {
+		check.Fail("only %d transfers have committed", len(receipts))
 	}
-	t.abandon(0, accounts-1, true)
-	t.abandon(1, accounts-2, false)
+	check.Must(t.begin().CheckBooks(t.ctx, receipts), "read the books")
+	t.abandon(0, books.Size()-1, true)
+	t.abandon(1, books.Size()-2, false)
 }
 
 // abandon leaves the locks of a transfer behind, as a client that dies does.
 func (t *tenant) abandon(from, to int, commitsPrimary bool) {
 	txn := t.begin()
-	t.move(txn, from, to)
-	committer, err := transaction.TxnProbe{KVTxn: txn}.NewCommitter(1)
+	t.move(txn, bank.Transfer{From: from, To: to, Amount: amount})
+	committer, err := transaction.TxnProbe{KVTxn: txn.KV}.NewCommitter(1)
 	check.Must(err, "a committer")
 	committer.SetLockTTL(abandonedTTL)
-	committer.SetPrimaryKey(account(from))
+	committer.SetPrimaryKey(books.Key(from))
 	check.Must(committer.PrewriteAllMutations(t.ctx), "prewrite")
 	if commitsPrimary {
 		ts, err := t.txn.GetTimestamp(t.ctx)
@@ -125,17 +121,7 @@ func (t *tenant) abandon(from, to int, commitsPrimary bool) {
 func (t *tenant) audit() {
 	for range audits {
 		// The scan has no bounds. The client confines it to the keyspace.
-		pairs, err := t.begin().Iter(nil, nil)
-		check.Must(err, "scan")
-		count, total := 0, 0
-		for ; pairs.Valid(); check.Must(pairs.Next(), "scan") {
-			balance, err := strconv.Atoi(string(pairs.Value()))
-			check.Must(err, "parse a balance")
-			count, total = count+1, total+balance
-		}
-		if count != accounts || total != accounts*openingBalance {
-			check.Fail("%d accounts hold %d", count, total)
-		}
+		check.Must(t.begin().CheckKeyspace(), "scan")
 	}
 	_, values, err := t.raw.Scan(t.ctx, nil, nil, 10)
 	check.Must(err, "raw scan")

@@ -7,7 +7,7 @@
 //
 //	open       creates the accounts of a bank, and a raw key
 //	bank       transfers money with every kind of commit, and abandons two transactions
-//	audit      checks the bank's total, and the raw key
+//	audit      checks the bank's books, and the raw key
 //	read-only  expects a refusal of every write
 //	refused    expects a refusal of every read and write
 package main

@@ -22,12 +22,12 @@ func errorOf[T any](_ T, err error) error { return err }
 func lastErrorOf[A, B any](_ A, _ B, err error) error { return err }
 
 func (t *tenant) reads() map[string]error {
-	keys := [][]byte{account(0), account(accounts - 1)}
+	keys := [][]byte{books.Key(0), books.Key(books.Size() - 1)}
 	return map[string]error{
-		"get":              errorOf(t.begin().Get(t.ctx, keys[0])),
-		"batch get":        errorOf(t.begin().BatchGet(t.ctx, keys)),
-		"scan":             errorOf(t.begin().Iter(nil, nil)),
-		"reverse scan":     errorOf(t.begin().IterReverse(keys[1], nil)),
+		"get":              errorOf(t.begin().KV.Get(t.ctx, keys[0])),
+		"batch get":        errorOf(t.begin().KV.BatchGet(t.ctx, keys)),
+		"scan":             errorOf(t.begin().KV.Iter(nil, nil)),
+		"reverse scan":     errorOf(t.begin().KV.IterReverse(keys[1], nil)),
 		"raw get":          errorOf(t.raw.Get(t.ctx, rawKey)),
 		"raw batch get":    errorOf(t.raw.BatchGet(t.ctx, [][]byte{rawKey})),
 		"raw TTL":          errorOf(t.raw.GetKeyTTL(t.ctx, rawKey)),
@@ -38,14 +38,14 @@ func (t *tenant) reads() map[string]error {
 }
 
 func (t *tenant) writes() map[string]error {
-	optimistic, pessimistic, keys := t.begin(), t.begin(), [][]byte{rawKey}
-	check.Must(optimistic.Set(account(0), []byte("0")), "set")
+	optimistic, pessimistic, keys := t.begin().KV, t.begin().KV, [][]byte{rawKey}
+	check.Must(optimistic.Set(books.Key(0), []byte("0")), "set")
 	pessimistic.SetPessimistic(true)
 	return map[string]error{
 		"commit":           optimistic.Commit(t.ctx),
-		"lock":             pessimistic.LockKeysWithWaitTime(t.ctx, kv.LockAlwaysWait, account(0)),
-		"delete range":     errorOf(t.txn.DeleteRange(t.ctx, account(0), account(accounts), 1)),
-		"split":            errorOf(t.txn.SplitRegions(t.ctx, [][]byte{account(1)}, false, nil)),
+		"lock":             pessimistic.LockKeysWithWaitTime(t.ctx, kv.LockAlwaysWait, books.Key(0)),
+		"delete range":     errorOf(t.txn.DeleteRange(t.ctx, books.Key(0), books.Key(books.Size()-1), 1)),
+		"split":            errorOf(t.txn.SplitRegions(t.ctx, [][]byte{books.Key(1)}, false, nil)),
 		"raw put":          t.raw.Put(t.ctx, rawKey, rawKey),
 		"raw batch put":    t.raw.BatchPut(t.ctx, keys, keys),
 		"raw delete":       t.raw.Delete(t.ctx, rawKey),

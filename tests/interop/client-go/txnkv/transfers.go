@@ -2,9 +2,9 @@ package main
 
 import (
 	"math/rand"
-	"strconv"
 	"sync"
 
+	"basalt/tests/interop/client-go/internal/bank"
 	"basalt/tests/interop/client-go/internal/check"
 
 	tikverr "github.com/tikv/client-go/v2/error"
@@ -14,13 +14,18 @@ import (
 
 const (
 	accounts = 12
-	opening  = 100
 	movers   = 6
 	moves    = 25
 )
 
-// account is a key; they are in many regions.
-func account(i int) []byte { return key(i * (keys / accounts)) }
+// newBank has one account in each branch; they are in many regions.
+func newBank() *bank.Bank {
+	var branches []string
+	for i := range accounts {
+		branches = append(branches, string(key(i*(keys/accounts))))
+	}
+	return bank.New(branches, 1, check.Fail)
+}
 
 // way is how a transfer keeps others from what it reads.
 type way int
@@ -38,18 +43,14 @@ const (
 // transfers moves money between few accounts from many sides: in any snapshot the sum is the same, and in the end each account
 // has what the successful ones have left there.
 func (c *cluster) transfers() {
-	txn := c.begin()
-	for i := 0; i < accounts; i++ {
-		check.Must(txn.Set(account(i), []byte(strconv.Itoa(opening))), "set")
-	}
-	check.Must(txn.Commit(c.ctx), "commit")
+	b := newBank()
+	check.Must(b.Open(c.ctx, c.Client), "commit")
 	var moving, watching sync.WaitGroup
-	changes := make([][accounts]int, movers)
-	for m := range changes {
+	for m := range movers {
 		moving.Add(1)
 		go func() {
 			defer moving.Done()
-			c.move(rand.New(rand.NewSource(int64(m))), m, &changes[m])
+			c.move(b, rand.New(rand.NewSource(int64(m))), m)
 		}()
 	}
 	over := make(chan struct{})
@@ -61,80 +62,61 @@ func (c *cluster) transfers() {
 			case <-over:
 				return
 			default:
-				c.audit(n)
+				c.audit(b, n)
 			}
 		}
 	}()
 	moving.Wait()
 	close(over)
 	watching.Wait()
-	for i, found := range c.audit(0) {
-		expected := opening
-		for m := range changes {
-			expected += changes[m][i]
-		}
-		if found != expected {
-			check.Fail("account %d has %d and should have %d", i, found, expected)
-		}
+	receipts, txn := b.Receipts(), c.beginAt(b)
+	check.Must(txn.CheckBooks(c.ctx, receipts), "read of the books")
+	// No commit had an unknown outcome, so a further transfer is one that was reported as refused.
+	if found := txn.Read.Transfers(); found != len(receipts) {
+		check.Fail("the accounts show %d transfers and should show %d", found, len(receipts))
 	}
+}
+
+func (c *cluster) beginAt(b *bank.Bank) *bank.Txn {
+	txn, err := b.Begin(c.ctx, c.Client)
+	check.Must(err, "begin")
+	return txn
 }
 
 // audit reads all accounts at once.
-func (c *cluster) audit(n int) (held [accounts]int) {
-	var names [][]byte
-	for i := range held {
-		names = append(names, account(i))
-	}
-	snapshot := c.GetSnapshot(c.now())
-	snapshot.SetReplicaRead([]kv.ReplicaReadType{kv.ReplicaReadLeader, kv.ReplicaReadFollower}[n%2])
-	found, err := snapshot.BatchGet(c.ctx, names)
-	check.Must(err, "audit")
-	sum := 0
-	for i := range held {
-		held[i] = balance(found[string(account(i))])
-		sum += held[i]
-	}
-	if sum != accounts*opening {
-		check.Fail("the accounts have %d together: %v", sum, held)
-	}
-	return held
+func (c *cluster) audit(b *bank.Bank, n int) {
+	txn := c.beginAt(b)
+	txn.KV.GetSnapshot().SetReplicaRead([]kv.ReplicaReadType{kv.ReplicaReadLeader, kv.ReplicaReadFollower}[n%2])
+	check.Must(txn.Audit(c.ctx), "audit")
 }
 
-func balance(text []byte) int {
-	found, err := strconv.Atoi(string(text))
-	check.Must(err, "a balance")
-	return found
-}
-
-func (c *cluster) move(random *rand.Rand, mover int, changes *[accounts]int) {
+func (c *cluster) move(b *bank.Bank, random *rand.Rand, mover int) {
 	for n := 0; n < moves; {
 		from, to := random.Intn(accounts), random.Intn(accounts)
 		if from == to {
 			continue
 		}
 		w, m := way((mover+n)%int(ways)), []mode{twoPhases, asyncCommit, onePhase}[random.Intn(3)]
-		if c.transfer(w, m, account(from), account(to)) {
-			changes[from]--
-			changes[to]++
+		if c.transfer(b, w, m, bank.Transfer{From: from, To: to, Amount: 1}) {
 			n++
 		}
 	}
 }
 
 // transfer moves one; false if it was refused for the sake of another and may be tried again.
-func (c *cluster) transfer(w way, m mode, from, to []byte) bool {
-	txn := c.begin()
-	txn.SetPessimistic(w != optimistic)
-	m.ask(txn)
-	held, err := c.hold(w, txn, from, to)
+func (c *cluster) transfer(b *bank.Bank, w way, m mode, transfer bank.Transfer) bool {
+	txn := c.beginAt(b)
+	txn.KV.SetPessimistic(w != optimistic)
+	m.ask(txn.KV)
+	from, to := b.Key(transfer.From), b.Key(transfer.To)
+	held, err := c.hold(w, txn.KV, from, to)
 	if _, ok := isA[*tikverr.ErrDeadlock](err); ok {
-		check.Must(txn.Rollback(), "rollback")
+		check.Must(txn.KV.Rollback(), "rollback")
 		return false
 	}
 	check.Must(err, "read of two accounts")
-	check.Must(txn.Set(from, []byte(strconv.Itoa(balance(held[0])-1))), "set")
-	check.Must(txn.Set(to, []byte(strconv.Itoa(balance(held[1])+1))), "set")
-	err = txn.Commit(c.ctx)
+	check.Must(txn.Move(transfer, map[string][]byte{string(from): held[0], string(to): held[1]}), "set")
+	_, err = txn.Commit(c.ctx)
 	if _, lost := isA[*tikverr.ErrRetryable](err); w == optimistic && (lost || tikverr.IsErrWriteConflict(err)) {
 		return false
 	}
