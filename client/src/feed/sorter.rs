@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use base::codec::{decode_memcomparable, memcomparable};
 use bytes::Bytes;
 use encryption::{Encryption, Method};
 use executor::Class;
@@ -15,8 +16,8 @@ use crate::runs::{Merge, Record, SortedRun};
 /// At this many files, the smaller half is merged into one. That bounds the open files and their blocks.
 const FILES_MAX: usize = 64;
 
-/// The timestamp and the key of a change.
-type Position = (u64, Bytes);
+/// The timestamp and the key of a change, and for a range its kind and its end. Only repetitions have equal positions.
+type Position = (u64, Bytes, Option<Box<[u8]>>);
 
 pub(super) struct Sorter {
     changes: BTreeMap<Position, Change>,
@@ -42,18 +43,23 @@ struct Spilled {
     range_flags: Vec<bool>,
 }
 
+fn position_of(change: &Change) -> Position {
+    let tail = |range: &DeletedRange| {
+        let kind = [range.is_unknown, range.is_destruction, range.is_import].map(u8::from);
+        [&kind[..], &range.end].concat().into()
+    };
+    (change.commit_ts, change.key.clone(), change.range.as_deref().map(tail))
+}
+
 fn to_row(change: Change) -> Row {
+    let (.., tail) = position_of(&change);
     let Change { commit_ts, start_ts, txn_source, key, value, old_value, expires, range } = change;
     let range_flags =
         range.iter().flat_map(|range| [range.is_incomplete, range.is_unknown, range.is_destruction, range.is_import]);
     let (numbers, range_flags) = (vec![start_ts, txn_source, expires], range_flags.collect());
     let value = Spilled { numbers, value, old_value, range_end: range.map(|range| range.end), range_flags };
-    let key = [&commit_ts.to_be_bytes()[..], &key].concat();
+    let key = [&commit_ts.to_be_bytes()[..], &memcomparable(&key), &tail.unwrap_or_default()].concat();
     Row { commit_ts, key: key.into(), value: value.encode_to_vec().into(), ..Row::default() }
-}
-
-fn position_of(record: Record<'_>) -> Position {
-    (record.ts(), Bytes::copy_from_slice(&record.key()[size_of::<u64>()..]))
 }
 
 fn to_change(record: Record<'_>) -> io::Result<Change> {
@@ -62,7 +68,8 @@ fn to_change(record: Record<'_>) -> io::Result<Change> {
     let [is_incomplete, is_unknown, is_destruction, is_import] = range_flags[..].try_into().unwrap_or_default();
     let range =
         range_end.map(|end| Box::new(DeletedRange { end, is_incomplete, is_unknown, is_destruction, is_import }));
-    let (commit_ts, key) = position_of(record);
+    let (key, _) = decode_memcomparable(&record.key()[size_of::<u64>()..]).map_err(io::Error::other)?;
+    let (commit_ts, key) = (record.ts(), key.into());
     Ok(Change { commit_ts, start_ts, txn_source, key, value, old_value, expires, range })
 }
 
@@ -74,7 +81,7 @@ impl Sorter {
     /// Adds a change, which may be a repetition.
     pub(super) fn insert(&mut self, change: Change) {
         self.bytes += change.bytes();
-        self.bytes -= self.changes.insert((change.commit_ts, change.key.clone()), change).map_or(0, |old| old.bytes());
+        self.bytes -= self.changes.insert(position_of(&change), change).map_or(0, |old| old.bytes());
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -96,7 +103,8 @@ impl Sorter {
             (read, self.files) =
                 executor::blocking(Class::Foreground, move || (take(&mut files, ts, bytes), files)).await;
             read?.into_iter().for_each(|change| self.insert(change));
-            next = self.files.peek().filter(|record| record.ts() <= ts).map(position_of);
+            let first = self.files.peek().filter(|record| record.ts() <= ts).map(to_change).transpose()?;
+            next = first.as_ref().map(position_of);
         }
         let is_due = |position: &Position| position.0 <= ts && next.as_ref().is_none_or(|next| position < next);
         let pop = || self.changes.first_entry().filter(|first| is_due(first.key())).map(|first| first.remove());
@@ -104,7 +112,7 @@ impl Sorter {
         if self.is_full() {
             self.spill().await?;
         }
-        Ok((changes, next.map_or(ts, |(next_ts, _)| next_ts - 1)))
+        Ok((changes, next.map_or(ts, |(next_ts, ..)| next_ts - 1)))
     }
 
     async fn spill(&mut self) -> io::Result<()> {
@@ -159,6 +167,26 @@ mod tests {
             expires: 2 * commit_ts,
             range: (key < 2).then(|| Box::new(range)),
         }
+    }
+
+    #[test]
+    fn a_commit_and_ranges_with_one_timestamp_and_key_are_all_kept() -> io::Result<()> {
+        let commit = change(5, 2);
+        let with = |range| Change { range: Some(Box::new(range)), ..commit.clone() };
+        let import = |end: &'static str| with(DeletedRange { end: end.into(), is_import: true, ..Default::default() });
+        let unknown = with(DeletedRange { end: "y".into(), is_unknown: true, ..Default::default() });
+        let expected = [commit.clone(), import("y"), import("z"), unknown];
+        executor::run_one(executor::IoChoice::Epoll, async move || {
+            for bytes_max in [0, usize::MAX] {
+                let (mut sorter, mut found) = (Sorter::new(bytes_max), Vec::new());
+                expected.iter().chain(&expected).rev().for_each(|change| sorter.insert(change.clone()));
+                for ts in [4, 5, 5, 5, 5] {
+                    found.extend(sorter.take_up_to(ts).await?.0);
+                }
+                assert_eq!(found, expected, "with {bytes_max} bytes");
+            }
+            Ok(())
+        })
     }
 
     #[test]
