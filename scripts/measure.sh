@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The benchmarks of `make measure`. Usage: scripts/measure.sh CASE [OPTION...]. The case `help` lists them.
-# BASALT_BIN overrides the server binary. `scan` and `pd-scale` run none.
+# BASALT_BIN overrides the server binary. `pd-scale` runs none.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -8,25 +8,19 @@ cd "$(dirname "$0")/.."
 cases='
 costs          | costs                 | Instructions and other counts per operation, beside BASELINE (the last release, or none). Takes CASES.
 metering       | metering              | The instructions that a subscriber of Top SQL adds to a get, and that metering adds to a BASELINE without it
-restarts       | cluster restarts      | Write outages in NUMBER (3) rolling restarts
-disk           | cluster disk          | Write outages when a Raft log hangs or fails, in NUMBER (10) rounds
-upgrade        | cluster upgrade       | An upgrade from BASELINE=old/basalt under load, the way back, and the finalization
-balance        | cluster balance       | Rebalancing of NUMBER (60) regions as nodes join and drain
+upgrade        | cluster upgrade       | An upgrade from BASELINE=old/basalt under load, the way back, and up again
 hotspot        | cluster hotspot       | All load on one small range, with a split.qps-threshold of NUMBER (300)
 moves          | cluster moves         | The migration of NUMBER (512) MiB between cores
-replica-moves  | cluster replica-moves | The migration of NUMBER (256) MiB with three replicas
 scale          | cluster scale         | NUMBER (5000) idle regions
 pd-regions     | cluster pd-regions    | Three PD members under the heartbeats of NUMBER (1000000) regions
 pd-scale       | example pd-core scale | The scheduler with 200 simulated stores and NUMBER (1000000) regions
 sites          | cluster sites         | Latency over delayed links. Needs root.
 site-loss      | cluster site-loss     | The loss of a distant site. Needs root.
 catch-up       | cluster catch-up      | A replica that catches up over a delayed link. Needs root.
-distant-cores  | cluster distant-cores | Migrations between cores over delayed links. Needs root.
 ycsb           | scripts/ycsb.sh       | go-ycsb. Takes RECORDS, OPERATIONS and THREADS, or BASELINE and CASES. Needs Go.
 pushdown       | scripts/tidb.sh bench | Pushdown against the same TiDB on its built-in store. Needs Go.
-sysbench       | sysbench              | sysbench through TiDB, in turn with a BASELINE of 0.2.0 or newer. Needs Go and sysbench.
+sysbench       | sysbench              | sysbench through TiDB, in turn with a BASELINE. Needs Go and sysbench.
 cache          | scripts/tidb.sh cache | The memory that returns when SET CONFIG halves the block cache under load. Needs Go and sysbench.
-scan           | example perf scan     | The cost of each of NUMBER (3000000) rows in the coprocessor, against bare RocksDB
 backup         | backup                | Backup and restore of SIZES (0.5,5) GB, against a bare scan and batch puts
 core-holds     | module core_holds     | The longest poll of a core under very large requests, over ROUNDS (5)
 data           | size data             | A node that loads NUMBER (3) GB, and updates them for MINUTES (0)
@@ -104,10 +98,6 @@ with_ycsb() {
   BASALT_YCSB=$directory size "$@"
 }
 
-# `basalt perf bench` times the kills of leaders.
-if [ "${1:-}" = kills ]; then
-  exec make bench BENCH_FLAGS="--only replicas ${NUMBER:+--kills $NUMBER} ${*:2}"
-fi
 if ! read -ra command < <(awk -F ' *[|] ' -v name="${1:-}" 'NF && $1 == name { print $2 }' <<<"$cases"); then
   echo "usage: make measure WHAT=case" >&2
   awk -F '|' '{ print $1 $3 }' <<<"$cases" >&2

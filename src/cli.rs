@@ -76,7 +76,7 @@ pub struct DevArgs {
     #[arg(long, value_name = "DIR")]
     pub certs: Option<PathBuf>,
     /// Inject a Raft log fault into the nodes, to verify that a test detects it.
-    #[arg(long, alias = "plant", default_value = "none", hide = true)]
+    #[arg(long, default_value = "none", hide = true)]
     pub inject_fault: String,
     /// Exit when the parent process exits.
     #[arg(long, hide = true)]
@@ -151,23 +151,6 @@ mod tests {
     #[test]
     fn the_command_tree_is_consistent() {
         Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn former_names_are_hidden_aliases() {
-        let parse = |line: &str| Cli::command().try_get_matches_from(arguments(line)).expect(line);
-        for (former, current) in [
-            ("dev --plant slow", "dev --inject-fault slow"),
-            ("serve --pd a --data-dir d --plant slow", "serve --pd a --data-dir d --inject-fault slow"),
-            (
-                "ctl damage --data-dir d --accept --alone",
-                "ctl check-log --data-dir d --accept-data-loss --no-other-replicas",
-            ),
-        ] {
-            assert_eq!(parse(former), parse(current));
-        }
-        let help = Cli::command().find_subcommand_mut("ctl").expect("ctl exists").render_long_help().to_string();
-        assert!(help.contains("check-log") && !help.contains("damage"), "{help}");
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub struct ServeArgs {
     #[arg(long)]
     pub allow_buffered: bool,
     /// Inject a Raft log fault, to verify that a test detects it: no-sync, late-sync, hang, fail or slow.
-    #[arg(long, alias = "plant", default_value = "none", hide = true)]
+    #[arg(long, default_value = "none", hide = true)]
     pub inject_fault: executor::LogFault,
     /// Exit when the parent process exits.
     #[arg(long, hide = true)]

@@ -20,10 +20,10 @@ pub(super) struct CheckLogArgs {
     #[arg(long, env = "BASALT_DATA_DIR")]
     data_dir: PathBuf,
     /// Accept the lost writes, so that regions without another replica serve again from the next start.
-    #[arg(long, alias = "accept")]
+    #[arg(long)]
     accept_data_loss: bool,
     /// Declare that no other node has replicas, instead of asking PD.
-    #[arg(long, alias = "alone", requires = "accept_data_loss")]
+    #[arg(long, requires = "accept_data_loss")]
     no_other_replicas: bool,
     /// The node's configuration file, which an encrypted directory needs for its master key.
     #[arg(long)]

@@ -139,7 +139,6 @@ enum CtlCommand {
         shell: Shell,
     },
     /// Check the Raft logs of a stopped node for corruption.
-    #[command(alias = "damage")]
     CheckLog(check_log::CheckLogArgs),
     /// Move the Raft logs of a stopped node to another directory, or back into its data directory.
     MoveLogs(move_logs::MoveLogsArgs),

@@ -53,7 +53,6 @@ pub(crate) enum Scenario {
     /// Three replicas: raw get and put, and the failover time after a leader is killed.
     Replicas,
     /// Put latency during a scale-out, a slow disk and a node pause.
-    #[value(alias = "trouble")]
     Disruptions,
     /// Point reads and small transactions at half load, with and without background scans and compactions.
     Mixed,
@@ -64,7 +63,6 @@ pub(crate) enum Scenario {
     /// Two cores compared with one, and different numbers of connections to four shards.
     Cores,
     /// Comparison with etcd and Redis, if installed, and with the cluster given by `--tikv`.
-    #[value(alias = "peers")]
     Competitors,
     /// Repeated short rounds of the cases that the key figures compare.
     Rounds,

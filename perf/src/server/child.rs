@@ -156,7 +156,7 @@ impl Child {
     }
 }
 
-/// Returns the trigger file of the child that logs to `log`. A fault that the child's `--plant` flag names is active
+/// Returns the trigger file of the child that logs to `log`. A fault that the child's `--inject-fault` flag names is active
 /// while this file exists.
 pub(crate) fn trigger_file(log: &Path) -> PathBuf {
     log.with_extension("fault")

@@ -22,7 +22,7 @@ const PD_TIMEOUT: Duration = Duration::from_secs(5);
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
 /// Node flags that enable slow-disk fault injection.
-pub(crate) const SLOW_DISK_FLAGS: &[&str] = &["--plant", "slow"];
+pub(crate) const SLOW_DISK_FLAGS: &[&str] = &["--inject-fault", "slow"];
 
 /// PD and several nodes. All processes share the server's CPU and exit when this value is dropped.
 pub(crate) struct MultiNode<'a> {

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use strum::IntoEnumIterator;
 
-/// A bug that can be injected into a node or PD. Command-line options accept the variants' names and aliases.
+/// A bug that can be injected into a node or PD. Command-line options accept the variants' names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::EnumIter)]
 pub enum InjectedBug {
     /// Writes are applied and acknowledged before they are logged.
@@ -299,83 +299,12 @@ pub enum InjectedBug {
     ClusterFactsIgnored,
 }
 
-/// Other names that command-line options accept, including those of release 0.1.0.
-const ALIASES: [(&str, InjectedBug); 55] = [
-    ("AnswerBeforeLog", InjectedBug::AckBeforeLog),
-    ("AnswerBeforeCommit", InjectedBug::AckBeforeCommit),
-    ("MoveUnfrozen", InjectedBug::MigrateWithoutFreeze),
-    ("MoveWithoutHome", InjectedBug::MigrateWithoutRecord),
-    ("MoveWithoutTail", InjectedBug::MigrateDropsUnappliedEntries),
-    ("EndWithoutFlush", InjectedBug::DestroyWithoutFlush),
-    ("EndKeepsData", InjectedBug::DestroyKeepsData),
-    ("ReplayPastEnd", InjectedBug::ReplayPastDestroy),
-    ("ApplyOtherwise", InjectedBug::FollowerDiverges),
-    ("LeadOtherwise", InjectedBug::LeaderDiverges),
-    ("ReplicaReadUnasked", InjectedBug::ReplicaReadWithoutReadIndex),
-    ("TxnReadUnasked", InjectedBug::TxnReadWithoutReadIndex),
-    ("MembersForgotten", InjectedBug::ConfChangeIgnored),
-    ("RowsKeepOld", InjectedBug::StaleRowCache),
-    ("TxnCutApart", InjectedBug::TxnSplitAcrossEntries),
-    ("ForgetTail", InjectedBug::RecoveryDropsLastEntry),
-    ("ForgetSplit", InjectedBug::RecoverySkipsSplit),
-    ("MigrateUnfrozen", InjectedBug::MigrateWithoutFreeze),
-    ("FlushUnfinished", InjectedBug::FlushLoggedButNotDone),
-    ("ReadTooEarly", InjectedBug::NewLeaderReadsBeforeApply),
-    ("NoRedo", InjectedBug::RecoverySkipsIngest),
-    ("HardStateLost", InjectedBug::HardStateNotLogged),
-    ("HardStateRecycled", InjectedBug::LogRecyclingDropsHardState),
-    ("VoteAtOnce", InjectedBug::NoVoteDelayAfterRestart),
-    ("LeaseFromReceipt", InjectedBug::LeaseStartsAtResponse),
-    ("LeaseByOneClock", InjectedBug::LeaseIgnoresSuspend),
-    ("FollowerReads", InjectedBug::FollowerServesLeaderReads),
-    ("SwapAcrossTerms", InjectedBug::CasSkipsTermCheck),
-    ("SnapshotHalfApplied", InjectedBug::SnapshotSkipsLastSst),
-    ("SnapshotTooWide", InjectedBug::SnapshotExceedsRegion),
-    ("MigrateWithoutTail", InjectedBug::MigrateDropsUnappliedEntries),
-    ("StalePeerStays", InjectedBug::RemovedPeerNotDestroyed),
-    ("TimestampsFromClock", InjectedBug::TsoBoundNotPersisted),
-    ("GcDropsLive", InjectedBug::GcIgnoresSafePoint),
-    ("ReadsLeaveMaxTs", InjectedBug::ReadSkipsMaxTsUpdate),
-    ("AsyncCommitBelowReads", InjectedBug::AsyncCommitIgnoresMaxTs),
-    ("OnePcBelowReads", InjectedBug::OnePcIgnoresMaxTs),
-    ("MemoryLocksUnheld", InjectedBug::PrewriteSkipsMemoryLocks),
-    ("TxnAcrossTerms", InjectedBug::TxnSkipsTermCheck),
-    ("RollbackForgotten", InjectedBug::RollbackWritesNoRecord),
-    ("CommitLosesARecord", InjectedBug::CommitDropsLastWriteRecord),
-    ("PushForgotten", InjectedBug::MinCommitTsPushNotWritten),
-    ("MissingSecondaryMayCome", InjectedBug::MissingSecondaryNotRolledBack),
-    ("ConflictsUnseen", InjectedBug::PrewriteSkipsConflictCheck),
-    ("LostLockUnseen", InjectedBug::PrewriteSkipsPessimisticLockCheck),
-    ("InsertUnchecked", InjectedBug::InsertSkipsExistenceCheck),
-    ("ResolvedByWrongStatus", InjectedBug::ResolveLockRollsBackCommitted),
-    ("AsyncCommitTakenForOrdinary", InjectedBug::AsyncCommitRollbackSkipsSecondaryCheck),
-    ("RollbackOfCommittedGranted", InjectedBug::RollbackOfCommittedSucceeds),
-    ("CommitAtAnotherTs", InjectedBug::CommitTsSilentlyRaised),
-    ("SecondariesForgotten", InjectedBug::PrimaryOmitsSecondaries),
-    ("ReadBeforeWritten", InjectedBug::ReplicaReadBeforeEngineWrite),
-    ("ReplacedLockRemembered", InjectedBug::ReplacedMemoryLockNotRemoved),
-    ("SafeBeforeApplied", InjectedBug::SafeTsIgnoresAppliedIndex),
-    ("HeartbeatsBehindData", InjectedBug::HeartbeatsQueuedBehindEntries),
-];
-
 impl FromStr for InjectedBug {
     type Err = String;
 
-    /// Parses a variant's name as `Debug` prints it, or an alias.
+    /// Parses a variant's name as `Debug` prints it.
     fn from_str(name: &str) -> Result<InjectedBug, String> {
         let found = InjectedBug::iter().find(|bug| format!("{bug:?}") == name);
-        let alias = || ALIASES.iter().find(|(alias, _)| *alias == name).map(|(_, bug)| *bug);
-        found.or_else(alias).ok_or_else(|| format!("unknown injected bug: {name}"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn released_names_still_parse() {
-        assert_eq!("AnswerBeforeLog".parse(), Ok(InjectedBug::AckBeforeLog));
-        assert_eq!("AckBeforeLog".parse(), Ok(InjectedBug::AckBeforeLog));
+        found.ok_or_else(|| format!("unknown injected bug: {name}"))
     }
 }

@@ -165,23 +165,6 @@ fn draw(prng: &mut Prng, focus: Focus, nodes: usize) -> Fault {
     drawn.map_or(Fault::Kill, |weights| weights.fault)
 }
 
-/// Other names that the command line accepts for faults.
-const ALIASES: [(&str, Fault); 13] = [
-    ("PlacementDriver", Fault::KillPd),
-    ("DamagedBlock", Fault::LogCorruption),
-    ("CutOff", Fault::Partition),
-    ("SlowHelpers", Fault::SlowBlockingPool),
-    ("RestartBehindCut", Fault::RestartDuringPartition),
-    ("CutUntilReplaced", Fault::IsolateLeader),
-    ("SlowThenLost", Fault::LoseUnsyncedWrites),
-    ("KillSlowly", Fault::KillWithSlowDisks),
-    ("LateAnswers", Fault::DelayedResponses),
-    ("HandOverBehindSlowLink", Fault::TransferOverSlowLink),
-    ("ThereAndBack", Fault::TransferAndBack),
-    ("DeafLeader", Fault::LeaderInboundPartition),
-    ("PdLinkCut", Fault::PdPartition),
-];
-
 impl Fault {
     /// Returns all faults.
     pub fn all() -> impl Iterator<Item = Fault> {
@@ -197,11 +180,10 @@ impl Fault {
 impl FromStr for Fault {
     type Err = String;
 
-    /// Parses a variant's name as `Debug` prints it, or an alias.
+    /// Parses a variant's name as `Debug` prints it.
     fn from_str(name: &str) -> Result<Fault, String> {
         let found = Fault::all().find(|fault| format!("{fault:?}") == name);
-        let alias = || ALIASES.iter().find(|(alias, _)| *alias == name).map(|(_, fault)| *fault);
-        found.or_else(alias).ok_or_else(|| format!("unknown fault: {name}"))
+        found.ok_or_else(|| format!("unknown fault: {name}"))
     }
 }
 

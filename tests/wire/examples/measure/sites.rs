@@ -81,9 +81,4 @@ impl Sites {
         let shards = status["shards"].as_array().expect("shards").iter();
         shards.map(|shard| shard["regions"].as_array().cloned().unwrap_or_default()).collect()
     }
-
-    /// Returns the sum of the Raft terms of all regions, which grows with every election and leader transfer.
-    pub(crate) fn terms(&self) -> u64 {
-        self.shards(1).iter().flatten().filter_map(|region| region["term"].as_u64()).sum()
-    }
 }

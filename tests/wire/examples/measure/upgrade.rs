@@ -1,5 +1,5 @@
 //! A rolling upgrade of three PD members and three nodes from another build, under the load of a stock client.
-//! A first attempt turns back after the last node. The second is finalized.
+//! A first attempt turns back after the last node.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -88,7 +88,6 @@ pub(crate) fn run(old: &Path) {
         let upgrade = async {
             report("before".into()).await;
             let new = binary();
-            block_in_place(|| cluster.ctl(&["upgrade", "hold"]));
             for (name, build, part) in [
                 ("upgrade", new.as_path(), Part::Pd),
                 ("upgrade", &new, Part::Nodes),
@@ -115,8 +114,6 @@ pub(crate) fn run(old: &Path) {
                     report(format!("{name} of PD member {member}")).await;
                 }
             }
-            block_in_place(|| cluster.ctl(&["upgrade", "finalize"]));
-            report("finalization".into()).await;
         };
         let stats =
             pessimistic_bank::run_transfers(bank, pessimistic_bank::FailedCommit::LeaveLocks, async |_| upgrade.await)

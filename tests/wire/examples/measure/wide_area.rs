@@ -172,22 +172,3 @@ pub(crate) fn catch_up() {
     });
     sites.cluster.check_consistency();
 }
-
-/// Splits a region into twelve on nodes of four cores that are 120 ms apart.
-pub(crate) fn distant_cores() {
-    const QUIET: Duration = Duration::from_secs(45);
-    let sites = Sites::start(4);
-    sites.links.set_round_trips([120; SITES]);
-    split(&sites, (1..12).map(|number| format!("key-{number:02}")));
-    let counts = || (0..SITES).map(|site| sites.shards(site).iter().map(Vec::len).collect()).collect::<Vec<Vec<_>>>();
-    let terms = sites.terms();
-    let waited = time_until("the regions to spread", || counts().iter().flatten().all(|count| (2..=4).contains(count)));
-    println!("regions per core after {waited:.1?}: {:?}", counts());
-    std::thread::sleep(Duration::from_secs(15));
-    let changes = |name: &str| (0..SITES).map(|site| sites.cluster.metric(site, name)).sum::<u64>();
-    let (settled, migrations) = (sites.terms(), changes("basalt_shard_moves_in_total"));
-    println!("{} new terms during {migrations} migrations and PD's balancing of leaders", settled - terms);
-    std::thread::sleep(QUIET);
-    let migrations = changes("basalt_shard_moves_in_total") - migrations;
-    println!("in the next {QUIET:?}: {} new terms, {migrations} migrations; {:?}", sites.terms() - settled, counts());
-}

@@ -33,7 +33,6 @@ enum Command {
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
-    // The aliases are the former names of the flags.
     /// Replay one seed, and print the nodes' log to standard error.
     #[arg(long)]
     seed: Option<u64>,
@@ -54,7 +53,7 @@ struct Args {
     pd_members: usize,
     /// Let each seed choose the node count (3 or 5), the PD member count, which faults to emphasize, and whether
     /// regions merge.
-    #[arg(long, alias = "drawn", conflicts_with_all = ["nodes", "pd_members", "merges"])]
+    #[arg(long, conflicts_with_all = ["nodes", "pd_members", "merges"])]
     random_plan: bool,
     /// Merge small regions.
     #[arg(long)]
@@ -69,19 +68,19 @@ struct Args {
     #[arg(long, conflicts_with = "txn")]
     imports: bool,
     /// Inject only this fault, while clients read from current and deposed leaders.
-    #[arg(long, alias = "scenario")]
+    #[arg(long)]
     fault: Option<Fault>,
     /// Inject this bug, with a plan that is likely to expose it.
-    #[arg(long, alias = "plant")]
+    #[arg(long)]
     inject: Option<InjectedBug>,
     /// Run the scenario for this bug without injecting the bug.
-    #[arg(long, alias = "story", conflicts_with = "inject")]
+    #[arg(long, conflicts_with = "inject")]
     bug_scenario: Option<InjectedBug>,
     /// Inject every bug in turn.
-    #[arg(long, alias = "planted")]
+    #[arg(long)]
     inject_all: bool,
     /// Run for this many seconds without faults, and fail on any unexpected election.
-    #[arg(long, alias = "quiet")]
+    #[arg(long)]
     fault_free: Option<u64>,
     /// Lose a majority of the nodes for good, and run an unsafe recovery. Each seed chooses its own plan.
     #[arg(long, conflicts_with_all = [
