@@ -1,6 +1,6 @@
 //! Why a backup, a restore or a verification fails.
 
-use client::KeyRange;
+use base::KeyRange;
 
 use crate::{Mode, Moment};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use base::KeyRange;
 use bytes::Bytes;
-pub(crate) use client::KeyRange;
 
 /// The parts of a range that are not filled yet.
 #[derive(Debug)]

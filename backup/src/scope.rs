@@ -4,8 +4,8 @@ use bytes::Bytes;
 use mvcc::Cf;
 use proto::kvrpcpb::ApiVersion;
 
-use crate::range::KeyRange;
 use crate::{Error, Result};
+use base::KeyRange;
 
 pub(crate) const DEFAULT_CF: &str = "default";
 const WRITE_CF: &str = "write";

@@ -2,15 +2,21 @@
 
 use crate::codec::memcomparable;
 
+/// The length of a keyspace's prefix: the mode byte, and the 24-bit id.
+pub const PREFIX_BYTES: usize = 4;
+
+/// Returns the prefix of keyspace `id` for the key mode `r` or `x`, and the prefix at which the keyspace ends.
+pub fn prefixes(mode: u8, id: u32) -> [[u8; PREFIX_BYTES]; 2] {
+    let start = u32::from(mode) << 24 | id & 0xFF_FFFF;
+    [start, start + 1].map(u32::to_be_bytes)
+}
+
 /// Returns the region bounds of keyspace `id` in ascending order: start and end of its raw range, then of its
 /// transactional range. A bound is the mode byte (`r` or `x`) and the 24-bit id, so the last keyspace ends at `s` or
 /// `y`.
 pub fn bounds(id: u32) -> [Vec<u8>; 4] {
-    let bound = |prefix: u8, offset: u32| {
-        let start = u32::from(prefix) << 24 | id & 0xFF_FFFF;
-        memcomparable(&(start + offset).to_be_bytes())
-    };
-    [bound(b'r', 0), bound(b'r', 1), bound(b'x', 0), bound(b'x', 1)]
+    let [[raw, raw_end], [txn, txn_end]] = b"rx".map(|mode| prefixes(mode, id));
+    [raw, raw_end, txn, txn_end].map(|prefix| memcomparable(&prefix))
 }
 
 /// Returns whether the region bound `key` is the start or the end of a keyspace.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use proto::command::RegionCommand;
 
-use crate::{Attempt, Client, Error, Failure, KeyRange, Region};
+use crate::{Attempt, Client, Error, Failure, Region};
+use base::KeyRange;
 
 /// How often an action may fail for an unknown reason.
 pub const UNKNOWN_FAILURES_MAX: u32 = 5;

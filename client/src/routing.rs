@@ -13,7 +13,8 @@ use proto::metapb;
 use proto::rpc::CallContext;
 use proto::tikvpb::TikvClient;
 
-use crate::{Attempt, Failure, KeyRange, check};
+use crate::{Attempt, Failure, check};
+use base::KeyRange;
 
 /// The time limits of a client.
 #[derive(Clone, Copy)]

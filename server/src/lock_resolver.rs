@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Client, Extent, KeyRange, LockPolicy, Resolution, Timeouts};
+use client::{Client, Extent, LockPolicy, Resolution, Timeouts};
 use pd_client::PdClient;
 use proto::kvrpcpb::{self as kv, ApiVersion, LockInfo};
 use proto::rpc::LocalFuture;

@@ -9,8 +9,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::time::Duration;
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, Client, Error, Failure, KeyRange, Region};
+use client::{Attempt, Client, Error, Failure, Region};
 use mvcc::txn::{TimeStamp, holder_infos};
 use proto::kvrpcpb::{self as kv, LockInfo};
 

@@ -7,8 +7,9 @@ use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, Client, Failure, KeyRange, Region};
+use client::{Attempt, Client, Failure, Region};
 use proto::kvrpcpb::{self as kv, ApiVersion};
 use proto::metapb;
 use serde_json::json;

@@ -164,7 +164,7 @@ pub(super) fn stopped(sides: &[(&Side, &MirrorRecord, Option<Rewound>)]) -> Repo
 
 /// Lists the ranges that imports and range deletes have changed after the frontier.
 fn changed_ranges(rewound: &Rewound, label: &str) -> String {
-    let line = |range: &client::KeyRange| {
+    let line = |range: &base::KeyRange| {
         format!("\n  {label}  [\"{}\", \"{}\")", escape::key(&range.start), escape::key(&range.end))
     };
     let is_short = label == MAY_DIFFER && rewound.complete_at < rewound.frontier;

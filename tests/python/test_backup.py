@@ -190,6 +190,17 @@ def test_interrupted_commands_continue_and_exclude_others(source, target, key, p
     assert read(target, key) == pairs
 
 
+def test_a_backup_names_a_range_that_was_deleted_while_it_ran(target, key, place):
+    last = max(bulky(target, key))
+    backup = "backup", "--storage", place, *within(key)
+    with running(target, *backup, *SLOWLY) as first:
+        wait_for("some files", lambda: data_files(place))
+        first.send_signal(signal.SIGINT)
+        assert "interrupted" in failure_of(first)
+    assert not ask(target, last, kv.DeleteRangeRequest(start_key=last, end_key=last + b"0")).error
+    assert "lacks keys of the ranges that are deleted while it runs" in succeeds(target, *backup)["messages"]
+
+
 def test_a_backup_outlives_a_split_and_a_hung_store(source, target, key, place):
     pairs = bulky(target, key)
     with running(target, "backup", "--storage", place, *within(key), *SLOWLY) as backup:

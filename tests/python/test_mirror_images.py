@@ -1,7 +1,10 @@
 """A whole cluster returns from an older copy of its disks."""
 
+import json
+
 import pytest
-from client.backups import raw_read, read, write
+from client.backups import ask, raw_read, read, write
+from client.calls import commit, prewrite, put
 from client.mirrors import two_sites
 from client.patience import wait_for
 from client.protos import kv, sst
@@ -73,6 +76,26 @@ def test_a_former_primary_gets_the_commits_that_its_copy_lacks(mirror, command):
         back.catch_up()
         assert read(source, b"k") == {b"k1": b"1"}
     assert "may lack earlier commits" in messages
+
+
+def test_an_export_has_what_a_restored_primary_has_committed_below_the_frontier(mirror, tmp_path):
+    source, target, back = mirror.source, mirror.target, mirror.reversed()
+    with mirror.following():
+        tell_primary(mirror)
+        write(source, {b"k/both": b"1"})
+        source.save_image()
+        start, end = source.timestamps(1), source.timestamps(1)
+        wait_for("a later timestamp", lambda: source.timestamps(1) > end + (4000 << 18))
+        mirror.catch_up()
+    source.restore_image()
+    assert mirror.only(target)("promote")["frontier"] > end
+    source.restart()
+    assert not ask(source, b"k/lost", prewrite(start, put(b"k/lost", b"1"))).errors
+    assert not ask(source, b"k/lost", commit(start, end, b"k/lost")).HasField("error")
+
+    back("rewind", "--export", tmp_path / "lost")
+    lines = [json.loads(line) for line in (tmp_path / "lost").read_text().splitlines()]
+    assert [bytes.fromhex(line["key"]) for line in lines if line["type"] == "put"] == [b"k/lost"]
 
 
 def test_a_primary_that_has_gone_back_does_not_overwrite_its_standby(mirror):

@@ -54,3 +54,6 @@ pub const BACKUP_PROGRESS_KEY: &str = "basalt-progress";
 /// The gRPC metadata key with which a full `Backup` asks to fail if a range was removed after its timestamp. The value
 /// `true` counts destructions too.
 pub const BACKUP_INTACT_KEY: &str = "basalt-intact";
+
+/// Starts the message of the failure that [`BACKUP_INTACT_KEY`] asks for. The protocol has no field for its kind.
+pub const BACKUP_NOT_INTACT: &str = "a range was deleted with all its earlier versions: ";

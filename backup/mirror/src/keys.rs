@@ -1,6 +1,6 @@
-//! The ranges that a mirror covers, and sets of ranges.
+//! The ranges that a mirror covers, and their stored form.
 
-use client::KeyRange;
+use base::KeyRange;
 use pd_client::{MirrorGap, StoredRange};
 use proto::kvrpcpb::ApiVersion;
 
@@ -23,28 +23,9 @@ pub(crate) fn in_tikv_feed(api: ApiVersion) -> Vec<KeyRange> {
     parts(api, true).into_iter().filter(|part| *part != r_keys()).collect()
 }
 
-/// Returns the range of one key.
-pub(crate) fn single(key: &[u8]) -> KeyRange {
-    KeyRange::new(key, &[key, &[0]].concat())
-}
-
 /// Returns the pieces of `ranges` within each of `parts`. Both must be in order.
 pub(crate) fn cut(ranges: &[KeyRange], parts: &[KeyRange]) -> Vec<KeyRange> {
     ranges.iter().flat_map(|range| parts.iter().filter_map(|part| part.intersect(range))).collect()
-}
-
-/// Returns the fewest ranges with the same keys, in order.
-pub(crate) fn union(ranges: impl IntoIterator<Item = KeyRange>) -> Vec<KeyRange> {
-    let mut ranges: Vec<KeyRange> = ranges.into_iter().filter(|range| !range.is_empty()).collect();
-    ranges.sort_by(|a, b| a.start.cmp(&b.start));
-    ranges.dedup_by(|next, range| {
-        let touches = range.end.is_empty() || next.start <= range.end;
-        if touches {
-            *range = range.hull(next);
-        }
-        touches
-    });
-    ranges
 }
 
 /// Returns at most `count` ranges that cover the ordered `ranges`.
@@ -80,18 +61,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_union_keeps_the_keys_and_coarsening_loses_none() {
+    fn coarsening_loses_no_key() {
         let (mut prng, key) = (base::Prng::new(1), |length: u64| vec![1; length as usize]);
         let has = |ranges: &[KeyRange], at| {
             ranges.iter().any(|range| base::keys::contains(&range.start, &range.end, &key(at)))
         };
         for _ in 0..500 {
             let ranges: Vec<_> = (0..6).map(|_| KeyRange::new(&key(prng.below(30)), &key(prng.below(30)))).collect();
-            let joined = union(ranges.clone());
+            let joined = base::KeySet::union(ranges.clone());
             let coarse = coarsen(&joined, 2);
-            assert!(joined.windows(2).all(|pair| pair[0].end < pair[1].start) && coarse.len() <= 2);
+            assert!(coarse.len() <= 2);
             for at in 0..31 {
-                assert_eq!(has(&joined, at), has(&ranges, at));
                 assert!(has(&coarse, at) >= has(&ranges, at));
             }
         }

@@ -6,13 +6,12 @@
 //! | A field of the meta hash `DDLJobHistory` | A job that has ended, as JSON, with its table's definition |
 //! | A row of `mysql.gc_delete_range_done` | A range that TiDB's GC has destroyed |
 
+use base::KeyRange;
+use base::KeySet;
 use base::codec::memcomparable;
 use bytes::Bytes;
-use client::KeyRange;
 use coprocessor::string_column;
 use serde_json::Value;
-
-use crate::keys;
 
 const JOB_TABLE: i64 = (1 << 48) - 2;
 const JOB_COLUMN: i64 = 5;
@@ -92,7 +91,7 @@ impl Tidb {
         let (kind, table) = (job["type"].as_u64()?, &job["binlog"]["TableInfo"]);
         let partitions = table["partition"]["definitions"].as_array().into_iter().flatten();
         let ids = [&job["table_id"], &table["id"]].into_iter().chain(partitions.map(|partition| &partition["id"]));
-        let of_tables = |part| keys::union(ids.filter_map(Value::as_i64).map(|id| self.table(id, part)));
+        let of_tables = |part| KeySet::union(ids.filter_map(Value::as_i64).map(|id| self.table(id, part)));
         let ranges = match kind {
             FLASHBACK_CLUSTER => [b"m", b"t"].map(|part| with_prefix([&self.0[..], part].concat())).into(),
             _ if INDEX_JOBS.contains(&kind) => of_tables(b"_i"),

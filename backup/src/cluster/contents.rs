@@ -3,8 +3,6 @@
 //! Under API V1 both kinds share all CFs. In the default CF, a key counts as raw unless it has the form of a version.
 //! In the lock CF and the write CF, the value decides too.
 
-use std::time::Duration;
-
 use client::{Attempt, Region};
 use futures_util::TryStreamExt as _;
 use mvcc::Cf;
@@ -13,14 +11,12 @@ use proto::kvrpcpb::{self as kv, ApiVersion, KvPair};
 
 use super::raw::{Entries, RawCf};
 use super::{Cluster, REGIONS_IN_FLIGHT};
-use crate::range::KeyRange;
 use crate::scope::{FURTHER_CFS, Scope};
 use crate::{Error, Mode, Result};
+use base::KeyRange;
 
 /// The keys of a region's sample.
 const SAMPLE_KEYS: usize = 1024;
-/// How long a mirror searches the write CF beyond its samples. That CF has every version of every transactional key.
-const WRITE_SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How to tell raw keys from the entries of transactions under API V1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,18 +30,10 @@ pub(crate) enum Depth {
 }
 
 impl Cluster {
-    /// Returns whether a cluster of API V1 has raw keys. Searches all of the default CF and the lock CF. Of the write
-    /// CF, it searches the first keys of each region, and then as many others as it can in a minute.
+    /// Returns whether a cluster of API V1 has raw keys. If it has none, the stores read all their entries.
     pub async fn has_raw_v1_keys(&self) -> Result<bool> {
         let scope = Scope { mode: Mode::Raw, api: self.api, range: KeyRange::default() };
-        for (cf, depth) in [(Cf::Default, Depth::Exhaustive), (Cf::Lock, Depth::Exhaustive), (Cf::Write, Depth::Sample)]
-        {
-            if self.has_keys_in(&scope, cf, depth).await? {
-                return Ok(true);
-            }
-        }
-        let search = self.has_keys_in(&scope, Cf::Write, Depth::Exhaustive);
-        executor::timeout(WRITE_SEARCH_TIMEOUT, Box::pin(search)).await.unwrap_or(Ok(false))
+        self.has_keys(&scope, Depth::Exhaustive).await
     }
 
     /// Returns whether `scope` has a visible or locked key.

@@ -19,8 +19,8 @@ use serde_json::Value;
 use client::{Attempt, Client, Failure, Region, Timeouts};
 pub(crate) use contents::Depth;
 
-use crate::range::KeyRange;
 use crate::{Error, Result, Selection};
+use base::KeyRange;
 
 /// The time limit of a request that may read a whole region. Pings detect a dead store sooner.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);

@@ -10,7 +10,7 @@ use pd_client::tikv_stores;
 use proto::kvrpcpb::{self as kv, ApiVersion, KvPair};
 
 use super::{Cluster, call_context};
-use crate::range::KeyRange;
+use base::KeyRange;
 
 const PAGE_BYTES: usize = 1 << 20;
 /// No scan returns TTLs, so each key costs a request. This many are in flight.

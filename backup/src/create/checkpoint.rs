@@ -13,9 +13,10 @@ use mvcc::Cf;
 use proto::backup::{BackupMeta, BackupRange, File};
 
 use crate::manifest::{self, Period, codec};
-use crate::range::{Gaps, KeyRange};
+use crate::range::Gaps;
 use crate::verify::FILES_IN_FLIGHT;
 use crate::{Archive, Result};
+use base::KeyRange;
 
 const CHECKPOINT: &str = "backup.checkpoint";
 /// The pause between two saves. The file is written whole, so the pause grows by a millisecond for each piece.

@@ -34,7 +34,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A request that has been open for this long counts as copying.
 const COPYING_AFTER: Duration = Duration::from_secs(5);
 /// A copying store gets extra time for this many bytes, at its rate limit or at [`SLOW_BYTES_PER_SECOND`].
-/// TiKV and release 0.3.0 need that, because they report nothing until a piece is complete.
+/// TiKV needs that, because it reports nothing until a piece is complete.
 const UNREPORTED_BYTES_MAX: u64 = 1 << 30;
 const SLOW_BYTES_PER_SECOND: u64 = 2 << 20;
 
@@ -51,6 +51,8 @@ struct Collector<'a> {
     /// The last obstacle at each store.
     obstacles: RefCell<BTreeMap<u64, String>>,
     progressed: Cell<Instant>,
+    /// Whether the user has been told that the backup lacks a deleted range.
+    lacks_deleted: Cell<bool>,
     completed: Notify,
 }
 
@@ -64,9 +66,10 @@ struct Round {
 
 /// Fills the gaps of `checkpoint`.
 pub(super) async fn collect<'a>(run: Run<'a>, scope: &'a Scope, checkpoint: &'a Checkpoint<'a>) -> Result<()> {
-    let (pushed, open, writing, obstacles) = Default::default();
+    let (pushed, open, writing, obstacles, lacks_deleted) = Default::default();
     let (progressed, completed) = (Cell::new(executor::now()), Notify::new());
-    let collector = Collector { run, scope, checkpoint, pushed, open, writing, obstacles, progressed, completed };
+    let collector =
+        Collector { run, scope, checkpoint, pushed, open, writing, obstacles, progressed, lacks_deleted, completed };
     let (mut known, mut stores) = (BTreeSet::new(), FuturesUnordered::new());
     let mut delay = Duration::ZERO;
     while !checkpoint.is_complete() {
@@ -125,6 +128,18 @@ impl Collector<'_> {
             }
             unknown_failures += u32::from(matches!(failure, Some(Failure::Unknown(_))));
             match failure {
+                Some(Failure::Unknown(cause)) if cause.starts_with(external_storage::BACKUP_NOT_INTACT) => {
+                    if self.run.options.backup_ts.is_some() {
+                        let cause = cause + "; make a full backup of a later moment, or of other keys";
+                        return Error::Store { store, cause };
+                    }
+                    // The cluster lacks these keys too, and a backup that failed here would never end beside a queue.
+                    if !self.lacks_deleted.replace(true) {
+                        self.run.progress.note(&format!(
+                            "warning: the backup lacks keys of the ranges that are deleted while it runs; {cause}"
+                        ));
+                    }
+                }
                 Some(Failure::Permanent(cause)) => return Error::Store { store, cause },
                 Some(Failure::Unknown(cause)) if unknown_failures >= UNKNOWN_FAILURES_MAX => {
                     return Error::Store { store, cause };
@@ -148,7 +163,7 @@ impl Collector<'_> {
             let mut context = CallContext::default();
             context.metadata.push(external_storage::BACKUP_PROGRESS_KEY, "1");
             context.metadata.push(mvcc::backup::RAW_ONLY_KEY, "1");
-            if self.run.options.backup_ts.is_some() {
+            if !self.lacks_deleted.get() {
                 // TiDB destroys only the tables that were dropped before its safe point, and so before this timestamp.
                 let has_tidb = self.run.cluster.pd.has_tidb().await.unwrap_or(false);
                 context.metadata.push(external_storage::BACKUP_INTACT_KEY, if has_tidb { "false" } else { "true" });

@@ -14,9 +14,9 @@ use super::Run;
 use super::checkpoint::Checkpoint;
 use crate::cluster::REGIONS_IN_FLIGHT;
 use crate::cluster::raw::{Entries, Pair, RawCf};
-use crate::range::KeyRange;
 use crate::scope::Scope;
 use crate::{Result, Unit, pairs};
+use base::KeyRange;
 
 /// A file ends after this many bytes before compression. It is built and read in memory.
 const FILE_BYTES: usize = 4 << 20;

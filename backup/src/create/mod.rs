@@ -20,7 +20,7 @@ use checkpoint::Checkpoint;
 use futures_util::future::LocalBoxFuture;
 
 use crate::cluster::claim::Claim;
-use crate::cluster::gc::{GcHold, GcRequest};
+use crate::cluster::gc::{GcRequest, KeptHold};
 use crate::cluster::guard::{guarded, interruption, tidy};
 use crate::manifest::{self, Keyspaces, MANIFEST, Period, codec};
 use crate::scope::Scope;
@@ -109,7 +109,7 @@ impl Run<'_> {
             ttl: self.options.gc_ttl,
             remedy: "make a full backup at a newer timestamp, in an empty place",
         };
-        let hold = GcHold::acquire(self.cluster, &scope, request).await?;
+        let hold = KeptHold::acquire(self.cluster, &scope, request).await?;
         // Checking the files of a large unfinished backup can outlast the hold.
         let checkpoint = guarded(Checkpoint::open(self.archive, &scope.range, meta, period), hold.keep()).await?;
         let regions = self.cluster.count_regions(&scope.stored(&scope.range)).await?;

@@ -6,9 +6,10 @@ use backup_log::{
     CHECKPOINT_DIR, Gap, INDEX_DIR, INDEX_SUFFIX, Index, LOCK_FILE, METADATA_DIR, MetadataName, TRUNCATION_SUFFIX,
     unseal,
 };
+use base::KeyRange;
 use base::TimeStamp;
 use bytes::Bytes;
-use client::{Backoff, KeyRange};
+use client::Backoff;
 use external_storage::{ErrorKind, Span};
 use futures_util::{StreamExt as _, stream};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use backup_log::{DataFile, Flush, FlushId, MetadataName, RangeDelete, read_rows};
-use client::KeyRange;
+use base::KeyRange;
 use executor::Class;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use proto::backup::{DataFileGroup, DataFileInfo};

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use backup_log::{Index, LOCK_FILE, LOCK_NOTICE};
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, KeyRange};
+use client::Attempt;
 use external_storage::public_url;
 use futures_util::future::join_all;
 use pd_client::LogTask;

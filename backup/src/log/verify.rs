@@ -1,7 +1,7 @@
 //! Reads a whole log, without a cluster, and finds the moments that it can restore.
 
 use backup_log::RangeDelete;
-use client::KeyRange;
+use base::KeyRange;
 use futures_util::future::LocalBoxFuture;
 
 use super::flushes::DAMAGES_MAX;

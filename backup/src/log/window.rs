@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use backup_log::{Checkpoints, Gap, Index, RangeDelete};
-use client::KeyRange;
+use base::KeyRange;
 
 use super::flushes::CHECKPOINT_DISTANCE;
 use super::{Log, Query, Sink, gap_range};

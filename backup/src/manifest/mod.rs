@@ -15,9 +15,10 @@ use prost::Message as _;
 use proto::backup::{BackupMeta, File, MetaFile, RawRange};
 use proto::kvrpcpb::ApiVersion;
 
-use crate::range::{Gaps, KeyRange};
+use crate::range::Gaps;
 use crate::scope::{DEFAULT_CF, Scope};
 use crate::{Archive, Damage, Error, Mode, Result};
+use base::KeyRange;
 
 pub(crate) const MANIFEST: &str = "backupmeta";
 /// The value of `BackupMeta::version` in version 2.

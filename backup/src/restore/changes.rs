@@ -13,9 +13,9 @@ use super::record::Record;
 use super::sorter::Sorter;
 use crate::log::{Log, Query, Sink, Window};
 use crate::manifest::Manifest;
-use crate::range::KeyRange;
 use crate::scope::Scope;
 use crate::{Archive, Error, Mode, Moment, Obstacle, Progress, Result};
+use base::KeyRange;
 
 /// The moment to which a restore rolls its backup forward.
 pub struct PointInTime {
@@ -138,7 +138,7 @@ impl<'a> Continuation<'a> {
         };
         let query = Query { since: window.since, to: self.to, ranges: &unread, threads: *threads };
         let (deletes, lost) = window.read(&query, &ranges, &mut collector, progress).await?;
-        let skipped = union(gaps.into_iter().chain(admit(lost)?).map(|obstacle| obstacle.range));
+        let skipped = base::KeySet::union(gaps.into_iter().chain(admit(lost)?).map(|obstacle| obstacle.range));
         let deletes = deletes.iter().filter_map(|(start, end, ts)| Some((KeyRange { start, end }.user_keys()?, ts)));
         let mut void = Checkpoints::default();
         for (range, ts) in deletes.chain(skipped.iter().map(|range| (range.clone(), u64::MAX))) {
@@ -146,7 +146,7 @@ impl<'a> Continuation<'a> {
         }
         placement.remove(&skipped);
         let void: Vec<_> = void.iter().map(|(start, end, ts)| (KeyRange { start, end }, ts)).collect();
-        let deleted = union(void.iter().filter(|(_, ts)| *ts <= self.to).map(|(range, _)| range.clone()));
+        let deleted = base::KeySet::union(void.iter().filter(|(_, ts)| *ts <= self.to).map(|(range, _)| range.clone()));
         let (rows, split_keys) = collector.sorter.finish().await?;
         Ok((Changes { rows, first_key, void, deleted, split_keys }, skipped))
     }
@@ -157,11 +157,4 @@ impl<'a> Continuation<'a> {
         }
         Err(Error::Invalid(format!("the log does not cover all of {range}; select the keys that it was started for")))
     }
-}
-
-/// Returns the fewest ranges with the same keys, in order.
-fn union(ranges: impl Iterator<Item = KeyRange>) -> Vec<KeyRange> {
-    let mut marks = Checkpoints::default();
-    ranges.for_each(|range| marks.raise(&range.start, &range.end, 1));
-    marks.iter().map(|(start, end, _)| KeyRange { start, end }).collect()
 }

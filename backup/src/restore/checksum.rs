@@ -15,8 +15,8 @@ use super::Run;
 use super::download::new_uuid;
 use super::placement::{Part, PlacedPiece};
 use crate::cluster::call_context;
-use crate::range::KeyRange;
 use crate::{Error, Mode, Result, Summary};
+use base::KeyRange;
 
 /// The type of a coprocessor request for a checksum.
 const CHECKSUM: i64 = 105;
@@ -113,7 +113,7 @@ impl Run<'_> {
         request.context = Some(self.cluster.context(region, b""));
         let client = RestoreClient::new(self.cluster.channel(region.leader.store_id).await?);
         let response = match client.check_raw(self.download_context(&request), &request).await {
-            // TiKV and release 0.2.0 lack the method.
+            // TiKV lacks the method.
             Err(status) if status.code == Code::Unimplemented => return Ok(Comparison::Impossible),
             response => response?,
         };

@@ -14,8 +14,8 @@ use proto::kvrpcpb as kv;
 use super::Run;
 use super::batch::Batch;
 use crate::cluster::call_context;
-use crate::range::KeyRange;
 use crate::{Mode, Result, Unit};
+use base::KeyRange;
 
 const PAGE_KEYS: u32 = 1024;
 

@@ -17,8 +17,8 @@ use super::Run;
 use super::placement::Part;
 use crate::cluster::{call_context, unique_id};
 use crate::manifest::Piece;
-use crate::range::KeyRange;
 use crate::{Mode, Result};
+use base::KeyRange;
 
 /// The time limit of a download, in addition to the time that the rate limit takes.
 const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(900);

@@ -12,8 +12,8 @@ use super::Run;
 use super::checksum::Comparison;
 use super::placement::PlacedPiece;
 use crate::cluster::raw::{Pair, RawCf};
-use crate::range::KeyRange;
 use crate::{Error, Result, pairs};
+use base::KeyRange;
 
 /// The bytes of a request after its first pair.
 const BATCH_BYTES: usize = 512 << 10;

@@ -13,7 +13,7 @@ use super::download::new_uuid;
 use super::placement::{Part, PlacedPiece};
 use crate::Result;
 use crate::cluster::call_context;
-use crate::range::KeyRange;
+use base::KeyRange;
 
 /// How often the same staged files are offered to a busy or new leader.
 const INGEST_ATTEMPTS: usize = 10;

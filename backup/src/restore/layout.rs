@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use super::{PAUSE_TTL, Run};
 use crate::cluster::call_context;
 use crate::cluster::guard::tidy;
-use crate::range::KeyRange;
 use crate::{Mode, Result, Unit};
+use base::KeyRange;
 
 /// The most keys in one split request.
 const SPLIT_KEYS_MAX: usize = 128;

@@ -48,13 +48,14 @@ use record::Record;
 
 use crate::cluster::Depth;
 use crate::cluster::claim::Claim;
-use crate::cluster::gc::{GcHold, GcRequest};
+use crate::cluster::gc::{GcRequest, KeptHold};
 use crate::cluster::guard::{guarded, interruption, keep, tidy};
 use crate::manifest::{self, Manifest, Piece};
-use crate::range::{Gaps, KeyRange};
+use crate::range::Gaps;
 use crate::scope::Scope;
 use crate::verify::verify_files;
 use crate::{Archive, Cluster, Error, Mode, Progress, Result, Selection, Summary, Unit};
+use base::KeyRange;
 
 /// How long the pause of scheduling and GC outlives the command.
 const PAUSE_TTL: Duration = Duration::from_secs(60);
@@ -302,7 +303,7 @@ impl Run<'_> {
         let request =
             GcRequest { service, ts, ttl: self.gc_ttl.unwrap_or(PAUSE_TTL), remedy: "run the same command again" };
         let held = Scope { mode: if changes.is_some() { Mode::Txn } else { self.scope.mode }, ..self.scope.clone() };
-        let hold = GcHold::acquire(self.cluster, &held, request).await?;
+        let hold = KeptHold::acquire(self.cluster, &held, request).await?;
         let saving = futures_util::lock::Mutex::new(());
         let save = async || {
             let _turn = saving.lock().await;

@@ -4,8 +4,9 @@
 //! has got a resolved timestamp thus finds each restore that writes up to that timestamp.
 
 use backup_log::Checkpoints;
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, Client, KeyRange};
+use client::{Attempt, Client};
 use prost::Message as _;
 use proto::kvrpcpb as kv;
 

@@ -12,9 +12,10 @@ use proto::kvrpcpb::ApiVersion;
 
 use super::{ExistingKeys, RestoreOptions};
 use crate::manifest::{Keyspaces, Manifest, Piece};
-use crate::range::{Gaps, KeyRange};
+use crate::range::Gaps;
 use crate::scope::Scope;
 use crate::{Cluster, Error, Mode, Result};
+use base::KeyRange;
 
 /// The keyspace `DEFAULT` has this id in every cluster.
 const DEFAULT_ID: u32 = 0;

@@ -9,9 +9,9 @@ use super::placement::Placement;
 use super::{ExistingKeys, KeyspaceMatch, Run};
 use crate::cluster::Depth;
 use crate::manifest::Manifest;
-use crate::range::KeyRange;
 use crate::scope::Scope;
 use crate::{Error, Result};
+use base::KeyRange;
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Record {

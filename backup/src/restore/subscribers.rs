@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::Run;
-use crate::range::KeyRange;
 use crate::{Error, Mode, Result};
+use base::KeyRange;
 
 impl Run<'_> {
     pub(super) async fn refuse_subscribers(&self) -> Result<()> {

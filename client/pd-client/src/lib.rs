@@ -11,6 +11,7 @@ mod differences;
 mod error;
 mod etcd;
 mod facts;
+mod gc_hold;
 mod gc_keys;
 mod heartbeat;
 mod log_task;
@@ -34,6 +35,7 @@ pub use facts::{
     AbsentKeys, Applicant, AuthorizationMode, ClusterFacts, DataFormat, Fact, FactConflict, FactsRecord, Inheritance,
     MemberFacts, Past, ServerNames,
 };
+pub use gc_hold::{GcHold, GcPassed, GcScopes};
 pub use gc_keys::{GcKey, GcKeyKind};
 pub use heartbeat::PdEvent;
 pub use log_task::{LogReport, LogTask};

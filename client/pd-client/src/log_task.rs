@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use base::TimeStamp;
+use base::{KeyRange, TimeStamp};
 use bytes::Bytes;
 use prost::Message as _;
 use proto::backup::{StorageBackend, StreamBackupError, StreamBackupTaskInfo};
@@ -12,7 +12,7 @@ use proto::mvccpb::KeyValue;
 use proto::rpc::{Code, Status};
 
 use crate::etcd::{change, delete_prefix, is_unchanged};
-use crate::{Notice, PdClient, PdClientError};
+use crate::{GcHold, GcScopes, Notice, PdClient, PdClientError};
 
 /// The prefix of what the nodes record for the index of a native task.
 const RECORDS: &str = "/basalt/log-backup/";
@@ -20,7 +20,7 @@ const RECORDS: &str = "/basalt/log-backup/";
 const STORAGE: &str = "basalt-storage";
 const REPORTS: [LogReport; 3] = [LogReport::Error, LogReport::Delay, LogReport::Gap];
 /// How long GC stays held back after the last renewal, as while the task is paused.
-const HOLD_SECONDS: i64 = 86_400;
+const HOLD_TTL: Duration = Duration::from_secs(86_400);
 /// TiKV's default flush interval.
 const USUAL_INTERVAL: Duration = Duration::from_secs(180);
 
@@ -264,26 +264,16 @@ impl PdClient {
 
     /// Holds GC back at the task's checkpoint, or releases it, also in the keyspaces that have their own safe point.
     pub async fn hold_gc_for_log(&self, task: &LogTask, has_keyspaces: bool, holds: bool) -> Result<(), PdClientError> {
-        let is_logged = |id: &u32| {
-            let bounds =
-                b"rx".map(|mode| u32::from(mode) << 24 | id).map(|first| [first, first + 1].map(u32::to_be_bytes));
-            bounds.iter().any(|[first, next]| {
-                task.ranges.iter().any(|(start, end)| base::keys::overlaps(first, next, start, end))
-            })
-        };
-        let keyspaces = if has_keyspaces { self.keyspace_safe_points().await? } else { Vec::new() };
-        let (service, ttl) =
-            (format!("backup-stream-{}-{}", task.info.name, task.revision), if holds { HOLD_SECONDS } else { 0 });
-        let mut result = Ok(());
-        for scope in [None].into_iter().chain(keyspaces.into_iter().map(|(id, _)| id).filter(is_logged).map(Some)) {
-            match self.set_service_safe_point(scope, &service, task.checkpoint, ttl).await {
-                Ok(lowest) if holds && lowest > task.checkpoint => {
-                    result = Err(Status::unknown("the GC safe point has passed the log's checkpoint").into())
-                }
-                outcome => result = result.and(outcome.map(drop)),
-            }
+        let ranges: Vec<KeyRange> = task.ranges.iter().cloned().map(KeyRange::from).collect();
+        // A task always holds the cluster's scope too, where `br` and operators look for it.
+        let ranges = [ranges, vec![KeyRange::of_key("")]].concat();
+        let service = format!("backup-stream-{}-{}", task.info.name, task.revision);
+        let hold = GcHold::new(service, GcScopes::of(self, &ranges, has_keyspaces).await?);
+        if !holds {
+            return hold.release(self).await;
         }
-        result
+        let held = Box::pin(hold.renew(self, task.checkpoint, HOLD_TTL)).await?;
+        held.map_err(|_| Status::unknown("the GC safe point has passed the log's checkpoint").into())
     }
 
     async fn update_log_key(

@@ -42,47 +42,6 @@ impl PdClient {
         Ok(self.0.call(rpc, |response| &response.header).await?.safe_point)
     }
 
-    /// Holds GC back at `safe_point` for `ttl` seconds; a TTL of 0 ends the hold. `keyspace` selects a keyspace with
-    /// its own safe point. Returns the lowest safe point that PD still accepts: if it is higher, nothing is held.
-    pub async fn set_service_safe_point(
-        &self,
-        keyspace: Option<u32>,
-        service: &str,
-        safe_point: u64,
-        ttl: i64,
-    ) -> Result<u64, PdClientError> {
-        let (header, service_id) = (self.0.header(), service.to_owned().into());
-        if let Some(keyspace_id) = keyspace {
-            let request = &pdpb::UpdateServiceSafePointV2Request { header, keyspace_id, service_id, ttl, safe_point };
-            let rpc = |stub: Stub, cx: CallContext| async move { stub.update_service_safe_point_v2(cx, request).await };
-            return Ok(self.0.call(rpc, |response| &response.header).await?.min_safe_point);
-        }
-        let request = &pdpb::UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
-        let rpc = |stub: Stub, cx: CallContext| async move { stub.update_service_gc_safe_point(cx, request).await };
-        Ok(self.0.call(rpc, |response| &response.header).await?.min_safe_point)
-    }
-
-    /// Holds GC back at `barrier_ts` in all keyspaces for `ttl_seconds`, or ends the hold if that is 0.
-    ///
-    /// # Errors
-    /// [`PdClientError::Refused`] if GC has passed the timestamp.
-    pub async fn set_global_gc_barrier(
-        &self,
-        id: &str,
-        barrier_ts: u64,
-        ttl_seconds: i64,
-    ) -> Result<(), PdClientError> {
-        let (header, barrier_id) = (self.0.header(), id.to_owned());
-        if ttl_seconds == 0 {
-            let request = &pdpb::DeleteGlobalGcBarrierRequest { header, barrier_id };
-            let rpc = |stub: Stub, cx: CallContext| async move { stub.delete_global_gc_barrier(cx, request).await };
-            return self.0.call(rpc, |response| &response.header).await.map(drop);
-        }
-        let request = &pdpb::SetGlobalGcBarrierRequest { header, barrier_id, barrier_ts, ttl_seconds };
-        let rpc = |stub: Stub, cx: CallContext| async move { stub.set_global_gc_barrier(cx, request).await };
-        self.0.call(rpc, |response| &response.header).await.map(drop)
-    }
-
     /// Asks PD to spread the peers and leaders of these regions evenly among the regions of `group`.
     pub async fn scatter_regions(&self, regions_id: Vec<u64>, group: &str) -> Result<(), PdClientError> {
         let (header, group) = (self.0.header(), group.to_owned());

@@ -5,7 +5,8 @@ use futures_util::StreamExt as _;
 use proto::kvrpcpb::ScanLockRequest;
 
 use super::subscription::Subscription;
-use crate::{Client, Error, Extent, KeyRange, LockPolicy};
+use crate::{Client, Error, Extent, LockPolicy};
+use base::KeyRange;
 
 const LOCKS_PER_CHECK: u32 = 256;
 const REGIONS_AT_ONCE: usize = 64;

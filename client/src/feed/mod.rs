@@ -23,7 +23,8 @@ use proto::cdcpb::{self, ChangeDataClient, ChangeDataEvent, ChangeDataRequest};
 use proto::kvrpcpb::ScanLockRequest;
 use proto::rpc::{CallContext, Inbound, Outbound, Status};
 
-use crate::{Attempt, Client, Error, Extras, Failure, KeyRange, LockPolicy, Region};
+use crate::{Attempt, Client, Error, Extras, Failure, LockPolicy, Region};
+use base::KeyRange;
 pub use change::{Change, DeletedRange};
 use sorter::Sorter;
 use subscription::Subscription;
@@ -55,7 +56,7 @@ pub struct FeedOptions {
     /// Memory for sorting. A larger backlog waits in temporary files. An [unsorted](ChangeFeed::unsorted) feed has this
     /// much for one batch of changes, and again for the prewrites that await their commits.
     pub sort_bytes: usize,
-    /// The further kinds of changes. TiKV and release 0.3.0 send none.
+    /// The further kinds of changes. TiKV sends none.
     pub extras: Extras,
 }
 

@@ -9,7 +9,7 @@ use proto::cdcpb::event::row::OpType;
 use proto::cdcpb::event::{LogType, Row};
 
 use super::{Change, DeletedRange};
-use crate::KeyRange;
+use base::KeyRange;
 
 /// A scan that has sent less is simply repeated.
 const CUT_BYTES_MIN: usize = 256 << 10;

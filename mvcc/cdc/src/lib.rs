@@ -15,7 +15,6 @@ mod scan;
 mod visible;
 
 pub use capture::{Capture, last_puts};
-pub use mvcc::backup::first_key_from;
 pub use range_delete::RangeDelete;
 pub use rewind::Rewind;
 pub use rows::{Extras, Rows, Selection};

@@ -58,3 +58,21 @@ impl RangeDelete {
         if row.op_type == OP_TYPE { RangeDelete::decode(&row.value[..]).ok() } else { None }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_records_keep_their_meaning() {
+        let unknown = RangeDelete::unknown("a".into(), "b".into(), 7);
+        for (stored, expected) in [
+            (&b"\x0a\x01a\x12\x01b\x18\x07"[..], RangeDelete { is_unknown: false, ..unknown.clone() }),
+            (b"\x0a\x01a\x12\x01b\x18\x07\x28\x01\x30\x01", RangeDelete { is_destruction: true, ..unknown.clone() }),
+            (b"\x0a\x01a\x12\x01b\x18\x07\x28\x01\x38\x01", RangeDelete { is_import: true, ..unknown.clone() }),
+        ] {
+            assert_eq!(RangeDelete::decode(stored).as_ref(), Ok(&expected));
+            assert_eq!(expected.encode_to_vec(), stored);
+        }
+    }
+}

@@ -1,15 +1,13 @@
 //! Selects the entries that a backup copies: the newest version of each key, as TiKV would store it.
 //!
 //! A transactional backup first runs a [`LockCheck`] over its range. A [`BackupScan`] then passes the entries to a
-//! [`Sink`], in steps. [`first_key_from`] translates region bounds into the user keys that backup clients work with.
+//! [`Sink`], in steps.
 
-mod bounds;
 mod locks;
 mod raw;
 mod scan;
 mod txn;
 
-pub use bounds::first_key_from;
 pub use locks::LockCheck;
 pub use raw::{RAW_ONLY_KEY, RawSelection, v2_range};
 pub use scan::{BackupScan, Selection};

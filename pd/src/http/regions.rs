@@ -181,8 +181,7 @@ fn peer_has_type(region: &Region, peer: &metapb::Peer, kind: &str) -> bool {
 
 /// Returns a keyspace's raw and transactional ranges. Each bound is `r` or `x` plus the 3-byte id, memcomparable.
 fn keyspace_bounds(id: u32) -> [[Vec<u8>; 2]; 2] {
-    let prefix = |mode: u8| u32::from(mode) << 24 | id;
-    b"rx".map(|mode| [prefix(mode), prefix(mode) + 1].map(|prefix| memcomparable(&prefix.to_be_bytes())))
+    b"rx".map(|mode| base::keyspace::prefixes(mode, id).map(|prefix| memcomparable(&prefix)))
 }
 
 /// Counts regions by `metric`. `bound=` sets the bucket width.

@@ -6,8 +6,8 @@
 use proto::shallow::ShallowError;
 use proto::shallow::wire::Fields;
 
-use crate::spans::of_prefix;
-use crate::{Denial, Rights, Roles, Spans};
+use crate::{Denial, Rights, Roles};
+use base::{KeyRange, KeySet};
 
 /// What a command does with its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Command {
                 ..Admission::default()
             });
         }
-        let within = |spans: &Spans, denial: Denial| {
+        let within = |spans: &KeySet, denial: Denial| {
             let found = self.scan(spans, request).map_err(|_| Denial::Malformed)?;
             denial.unless(!found.is_outside && !spans.is_empty())?;
             // Under API V1, the other column families hold the records of transactions.
@@ -132,13 +132,13 @@ impl Command {
             }
             // Without keyspaces, any two keys may share a transaction, whatever their first bytes are.
             Effect::CheckPrimary => {
-                (within(&Spans::from_iter([of_prefix("")]), Denial::Read)?, !rights.write.covers(b"", b""))
+                (within(&KeySet::from_iter([KeyRange::of_prefix("")]), Denial::Read)?, !rights.write.covers(b"", b""))
             }
         };
         Ok(Admission { timestamp: if may_drift { 0 } else { found.timestamp }, needs_supervision })
     }
 
-    fn scan(&self, spans: &Spans, request: &[u8]) -> Result<Found, ShallowError> {
+    fn scan(&self, spans: &KeySet, request: &[u8]) -> Result<Found, ShallowError> {
         let has = |wanted: fn(&Field) -> bool| self.1.iter().any(|(_, field)| wanted(field));
         let (mut found, mut key, mut start, mut end) = (Found::default(), &[][..], &[][..], &[][..]);
         // The ranges may precede the field that gives their direction.
@@ -197,7 +197,7 @@ impl Command {
 }
 
 /// Returns whether `key` is in one of TiDB's indexes, with or without a keyspace, and `spans` lack a row of its table.
-fn lacks_rows_of_index(spans: &Spans, key: &[u8]) -> bool {
+fn lacks_rows_of_index(spans: &KeySet, key: &[u8]) -> bool {
     [0, KEYSPACE_LEN].into_iter().any(|at| {
         let Some(prefix @ [.., b'_', b'i']) = key.get(..at + TABLE_PREFIX_LEN).filter(|key| key[at] == b't') else {
             return false;

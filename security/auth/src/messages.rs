@@ -5,9 +5,9 @@ use proto::etcdserverpb::{self as etcd, request_op, watch_request};
 use proto::{keyspacepb, kvrpcpb, meta_storagepb as meta, pdpb, resource_manager as groups};
 
 use crate::Access::{Read, ReadWrite};
+use crate::keyspaces::of_keyspace;
 use crate::resource_groups::intended_range;
 use crate::rights::user_key;
-use crate::spans::of_keyspace;
 use crate::{Access, Denial, Rights, Roles};
 
 /// The roles that may hold GC back.
@@ -39,7 +39,7 @@ checks! {
     meta_put(rights, put: meta::PutRequest) { rights.check_etcd(ReadWrite, &put.key, b"") }
     meta_delete(rights, delete: meta::DeleteRequest) { rights.check_etcd(ReadWrite, &delete.key, &delete.range_end) }
     keyspace_by_id(rights, load: keyspacepb::LoadKeyspaceByIdRequest) {
-        let is_own = of_keyspace(load.id, b"").iter().any(|(start, end)| rights.read.overlaps(start, end));
+        let is_own = of_keyspace(load.id, b"").iter().any(|keys| rights.read.overlaps(&keys.start, &keys.end));
         Denial::Keyspace.unless(is_own || rights.has(Roles::MONITOR.or(HOLDERS)))
     }
     list_groups(rights, list: groups::ListResourceGroupsRequest) { check_groups(rights, Read, list.keyspace_id) }

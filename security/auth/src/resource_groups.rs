@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 
-use crate::spans::{Span, Spans, of_prefix};
 use crate::{Access, Denial, Rights};
+use base::{KeyRange, KeySet};
 
 /// The start and the end of the keys that belong to keyspaces.
 pub(crate) const KEYSPACES: (&str, &str) = ("resource_group/keyspace/", "resource_group/keyspace0");
@@ -20,17 +20,17 @@ pub fn settings_prefix(keyspace: u32) -> String {
 /// keyspace 10, whose settings the client would apply to its own groups of the same names.
 pub fn intended_range(key: Bytes, end: Bytes) -> (Bytes, Bytes) {
     let id = key.strip_prefix(SETTINGS.as_bytes()).unwrap_or_default();
-    if id.is_empty() || !id.iter().all(u8::is_ascii_digit) || of_prefix(&key).1 != end {
+    if id.is_empty() || !id.iter().all(u8::is_ascii_digit) || KeyRange::of_prefix(&key).end != end {
         return (key, end);
     }
-    let (key, end) = of_prefix([&key[..], b"/"].concat());
-    (key.into(), end.into())
+    let KeyRange { start, end } = KeyRange::of_prefix([&key[..], b"/"].concat());
+    (start, end)
 }
 
 /// Returns the etcd keys of the groups of each keyspace that has any of the user keys `keys`.
-pub(crate) fn groups_of(keys: &Spans) -> Vec<Span> {
+pub(crate) fn groups_of(keys: &KeySet) -> Vec<KeyRange> {
     if keys.covers(b"r", b"s") || keys.covers(b"x", b"y") {
-        return vec![of_prefix(KEYSPACES.0)];
+        return vec![KeyRange::of_prefix(KEYSPACES.0)];
     }
     // Adjacent keyspaces form one range.
     let ids = keys.ranges().filter_map(|(start, end)| {
@@ -42,7 +42,7 @@ pub(crate) fn groups_of(keys: &Spans) -> Vec<Span> {
         };
         Some(first..=last)
     });
-    ids.flatten().map(|id| of_prefix(settings_prefix(id))).collect()
+    ids.flatten().map(|id| KeyRange::of_prefix(settings_prefix(id))).collect()
 }
 
 /// Returns the mode and the keyspace of a key of API V2.
@@ -56,7 +56,7 @@ impl Rights {
     /// a keyspace need none.
     pub(crate) fn check_groups(&self, access: Access, keyspace: Option<u32>) -> Result<(), Denial> {
         let Some(id) = keyspace.filter(|id| *id != u32::MAX) else { return Ok(()) };
-        let (start, end) = of_prefix(settings_prefix(id));
+        let KeyRange { start, end } = KeyRange::of_prefix(settings_prefix(id));
         Denial::Keyspace.unless(self.check_etcd(access, &start, &end).is_ok())
     }
 }
@@ -94,8 +94,8 @@ mod tests {
     fn reach(rights: &Rights, id: u32) -> (bool, bool) {
         let keyspace_id = Some(KeyspaceIdValue { value: id });
         let prefix = if id == u32::MAX { "resource_group/settings".to_owned() } else { format!("{SETTINGS}{id}") };
-        let (key, end) = of_prefix(&prefix);
-        let watch = meta::WatchRequest { key: key.into(), range_end: end.into(), ..Default::default() };
+        let KeyRange { start: key, end } = KeyRange::of_prefix(&prefix);
+        let watch = meta::WatchRequest { key, range_end: end, ..Default::default() };
         let get = meta::GetRequest { key: watch.key.clone(), range_end: watch.range_end.clone(), ..Default::default() };
         let requests = vec![TokenBucketRequest::default(), TokenBucketRequest { keyspace_id, ..Default::default() }];
         let reads = [

@@ -1,8 +1,9 @@
 //! What one user may do, resolved from the settings and the policy.
 
+use crate::keyspaces::of_keyspace;
 use crate::resource_groups::{KEYSPACES, groups_of};
-use crate::spans::{Span, Spans, of_key, of_keyspace, of_prefix};
 use crate::{Access, Denial, Grant, Policy, Roles, Settings};
+use base::{KeyRange, KeySet};
 
 /// The prefix of the cluster facts in PD's etcd.
 const FACTS: &str = "/basalt/facts/";
@@ -17,13 +18,13 @@ pub struct Rights {
     absence: Option<Denial>,
     pub(crate) roles: Roles,
     /// The user keys that may be read.
-    pub read: Spans,
+    pub read: KeySet,
     /// The user keys that may be written.
-    pub write: Spans,
+    pub write: KeySet,
     /// The keys that may share a transaction with readable ones: all keys of each keyspace with a grant.
-    pub(crate) related: Spans,
-    pub(crate) etcd_read: Spans,
-    pub(crate) etcd_write: Spans,
+    pub(crate) related: KeySet,
+    pub(crate) etcd_read: KeySet,
+    pub(crate) etcd_write: KeySet,
 }
 
 impl Rights {
@@ -45,55 +46,60 @@ impl Rights {
 
     fn new(roles: Roles, grants: &[&Grant]) -> Rights {
         let (mut read, mut write, mut related) = (Vec::new(), Vec::new(), Vec::new());
-        let span = |(start, end): (&str, &str)| -> Span { (start.into(), end.into()) };
+        let span = |(start, end): (&str, &str)| KeyRange::new(start.as_bytes(), end.as_bytes());
         let shared_groups = [("resource_group/", KEYSPACES.0), (KEYSPACES.1, "resource_group0")];
         let (mut etcd_read, mut etcd_write) = (Vec::from(shared_groups.map(span)), Vec::new());
-        let mut safe_points = vec![of_key(SAFE_POINT)];
+        let mut safe_points = vec![KeyRange::of_key(SAFE_POINT)];
         for grant in grants {
             let spans = if grant.access == Access::ReadWrite { &mut write } else { &mut read };
             if let Some(keyspace) = &grant.keyspace {
                 spans.extend(of_keyspace(keyspace.id, &grant.prefix));
                 related.extend(of_keyspace(keyspace.id, b""));
-                safe_points.push(of_key(format!("/keyspaces/tidb/{}{SAFE_POINT}", keyspace.id)));
+                safe_points.push(KeyRange::of_key(format!("/keyspaces/tidb/{}{SAFE_POINT}", keyspace.id)));
             } else {
-                spans.push(of_prefix(&grant.prefix));
+                spans.push(KeyRange::of_prefix(&grant.prefix));
                 related.extend(related_to(&grant.prefix));
             }
         }
         if roles.has_any(Roles::MONITOR) {
-            etcd_read.extend(["/basalt/upgrade", "/basalt/mirror/record"].map(of_key));
-            etcd_read.extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(of_prefix));
+            etcd_read.extend(["/basalt/upgrade", "/basalt/mirror/record"].map(KeyRange::of_key));
+            etcd_read
+                .extend(["/basalt/notices/", "/basalt/differences/", "/basalt/log-backup/"].map(KeyRange::of_prefix));
         }
         if roles.has_any(Roles::MONITOR) || roles.has_any(Roles::BACKUP) {
-            etcd_read.push(of_prefix(FACTS));
+            etcd_read.push(KeyRange::of_prefix(FACTS));
         }
         if [Roles::GC, Roles::CDC, Roles::BACKUP].into_iter().any(|role| roles.has_any(role)) {
-            etcd_read.push(of_prefix("/basalt/restore/period/"));
+            etcd_read.push(KeyRange::of_prefix("/basalt/restore/period/"));
         }
         if roles.has_any(Roles::GC) {
-            etcd_read.push(of_prefix("/tidb/server/minstartts"));
+            etcd_read.push(KeyRange::of_prefix("/tidb/server/minstartts"));
             etcd_write.extend(safe_points.iter().cloned());
         }
         if roles.has_any(Roles::CDC) {
-            read.extend(["m", "t"].map(of_prefix));
-            etcd_read.extend([of_key("health"), of_prefix("/topology/"), of_prefix("/tidb/brie/import")]);
-            etcd_write.extend(["/tidb/cdc", "/ticdc/", "/topology/ticdc/"].map(of_prefix));
+            read.extend(["m", "t"].map(KeyRange::of_prefix));
+            etcd_read.extend([
+                KeyRange::of_key("health"),
+                KeyRange::of_prefix("/topology/"),
+                KeyRange::of_prefix("/tidb/brie/import"),
+            ]);
+            etcd_write.extend(["/tidb/cdc", "/ticdc/", "/topology/ticdc/"].map(KeyRange::of_prefix));
         }
         if roles.has_any(Roles::BACKUP) {
-            read.push(of_prefix(""));
-            etcd_write.extend(["/tidb/br-stream", "/basalt/backup/", "/basalt/log-backup/"].map(of_prefix));
+            read.push(KeyRange::of_prefix(""));
+            etcd_write.extend(["/tidb/br-stream", "/basalt/backup/", "/basalt/log-backup/"].map(KeyRange::of_prefix));
         }
         if roles.has_any(Roles::TIDB) {
-            write.extend(["m", "t"].map(of_prefix));
-            etcd_read.push(of_prefix("/pd/"));
+            write.extend(["m", "t"].map(KeyRange::of_prefix));
+            etcd_read.push(KeyRange::of_prefix("/pd/"));
             // All but the keys of Basalt and of PD, and the resource groups of other keyspaces.
             etcd_write
                 .extend([("", "/basalt/"), ("/basalt0", "/pd/"), ("/pd0", KEYSPACES.0), (KEYSPACES.1, "")].map(span));
             etcd_write.extend(groups_of(&write.iter().cloned().collect()));
         }
         if roles.has_any(Roles::ADMIN) {
-            write.push(of_prefix(""));
-            etcd_write.push(of_prefix(""));
+            write.push(KeyRange::of_prefix(""));
+            etcd_write.push(KeyRange::of_prefix(""));
         }
         read.extend(write.iter().cloned());
         etcd_read.extend(groups_of(&read.iter().cloned().collect()));
@@ -138,7 +144,8 @@ impl Rights {
             [0] => &b""[..],
             end => end,
         };
-        let changes_facts = access == Access::ReadWrite && Spans::from_iter([of_prefix(FACTS)]).overlaps(key, end);
+        let changes_facts =
+            access == Access::ReadWrite && KeySet::from_iter([KeyRange::of_prefix(FACTS)]).overlaps(key, end);
         if changes_facts { Denial::Facts } else { Denial::Etcd }.unless(spans.covers(key, end))
     }
 
@@ -166,10 +173,12 @@ impl Rights {
 }
 
 /// Returns the keys that may share a transaction with those of a prefix that was granted without a keyspace.
-fn related_to(prefix: &[u8]) -> Vec<Span> {
+fn related_to(prefix: &[u8]) -> Vec<KeyRange> {
     match prefix {
         [b'r' | b'x', high, middle, low, ..] => of_keyspace(u32::from_be_bytes([0, *high, *middle, *low]), b"").into(),
-        _ => [("", "r"), ("s", "x"), ("y", "")].map(|(start, end)| (start.into(), end.into())).into(),
+        _ => [("", "r"), ("s", "x"), ("y", "")]
+            .map(|(start, end)| KeyRange::new(start.as_bytes(), end.as_bytes()))
+            .into(),
     }
 }
 

@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Client, KeyRange};
+use client::Client;
 use futures_util::{StreamExt as _, stream};
 use mvcc::txn::{holder_infos, key};
 use pd_client::GcPoints;

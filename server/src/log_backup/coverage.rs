@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use backup_log::{Gap, Index, unseal};
-use client::KeyRange;
+use base::KeyRange;
 use external_storage::ErrorKind;
 use pd_client::LogReport;
 

@@ -4,10 +4,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use backup_log::{GAPS_DIR, Gap, Index, seal};
+use base::KeyRange;
 use base::TimeStamp;
 use base::metrics::add;
 use bytes::Bytes;
-use client::{Backoff, KeyRange};
+use client::Backoff;
 use executor::Class;
 use pd_client::LogTask;
 use shard::InjectedBug;

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use backup_log::LOCK_FILE;
 use base::Instant;
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Backoff, Client, KeyRange, Timeouts};
+use client::{Backoff, Client, Timeouts};
 use external_storage::Storage;
 use pd_client::{LogReport, LogTask, PdClient};
 use proto::backup::StorageBackend;

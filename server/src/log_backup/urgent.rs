@@ -3,8 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, KeyRange};
+use client::Attempt;
 use futures_util::future::join_all;
 use proto::logbackup::{FlushNowRequest, LogBackupClient};
 use proto::rpc::CallContext;

@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::KeyRange;
 use base::{CoreId, Instant, TimeStamp};
 use bytes::Bytes;
-use client::KeyRange;
 use pd_client::{MirrorHole, MirrorRecord, MirrorRole, StoredRange};
 use shard::{Access, CoreHost, Hole, InjectedBug, MirrorView};
 
@@ -117,7 +117,7 @@ pub(crate) async fn record_loss(coordinator: &Coordinator) -> Result<(), NodeErr
 
 /// Loads the record for the first time. The store must be registered, so that a later change of the role asks it.
 pub(crate) async fn load(node: &Node, coordinator: &Coordinator) -> Result<(), NodeError> {
-    if node.config.shard.poses_as_tikv {
+    if node.config.shard.testing.poses_as_tikv {
         return Ok(());
     }
     if coordinator.mirror.record().is_none() {
@@ -129,7 +129,7 @@ pub(crate) async fn load(node: &Node, coordinator: &Coordinator) -> Result<(), N
 
 /// Polls the record until the node stops.
 pub(crate) async fn follow(node: Arc<Node>, coordinator: Rc<Coordinator>) {
-    let (Ok(host), false) = (coordinator.host(), node.config.shard.poses_as_tikv) else { return };
+    let (Ok(host), false) = (coordinator.host(), node.config.shard.testing.poses_as_tikv) else { return };
     let mut saved = 0;
     loop {
         let interval = if host.node.resources.mirror.is_open() { OPEN_INTERVAL } else { CLOSED_INTERVAL };
@@ -171,7 +171,7 @@ async fn enforce_limits(coordinator: &Coordinator, record: &MirrorRecord) -> Res
         (disk.space.available as f64) < disk.space.capacity as f64 * FREE_SHARE_MIN
     };
     if is_behind && !record.is_standby() && coordinator.disk.get().is_some_and(is_short) {
-        pd.set_global_gc_barrier(MirrorRecord::GC_BARRIER, 0, 0).await.map_err(pd_error)?;
+        pd_client::GcHold::global(MirrorRecord::GC_BARRIER).release(&pd).await.map_err(pd_error)?;
         if coordinator.mirror.released_at.replace(record.position()) != record.position() {
             tracing::warn!("the disk is nearly full, so the mirror no longer holds GC back; it will compare all data");
         }

@@ -42,8 +42,7 @@ impl SafePoints {
         }
         let has_keys_of = |id: u32| {
             b"rx".iter().any(|&mode| {
-                let first = u32::from(mode) << 24 | id;
-                let bounds = [first, first + 1].map(|bound| mvcc::txn::key::encode(&bound.to_be_bytes()));
+                let bounds = base::keyspace::prefixes(mode, id).map(|bound| mvcc::txn::key::encode(&bound));
                 base::keys::overlaps(&bounds[0], &bounds[1], start, end)
             })
         };
@@ -59,8 +58,7 @@ impl SafePoints {
     pub fn split_range(&self, start: &[u8], end: &[u8]) -> Vec<(Bytes, Bytes)> {
         let mut bounds = vec![Bytes::copy_from_slice(start)];
         for mode in *b"rx" {
-            let firsts = self.keyspaces.keys().map(|id| u32::from(mode) << 24 | id);
-            let prefixes = firsts.flat_map(|first| [first, first + 1]).map(u32::to_be_bytes);
+            let prefixes = self.keyspaces.keys().flat_map(|id| base::keyspace::prefixes(mode, *id));
             let near = prefixes.filter(|prefix| prefix[..] >= start[..start.len().min(4)]);
             let encoded = near.map(|prefix| mvcc::txn::key::encode(&prefix)).filter(|bound| bound[..] > *start);
             bounds.extend(encoded.take_while(|bound| end.is_empty() || bound[..] < *end));

@@ -1,6 +1,9 @@
 //! Protects a watch from GC. An operator holds GC back. A tenant must not, and checks that GC has not passed it.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
+use pd_client::{GcHold, GcScopes};
 
 use super::session::Session;
 use crate::ctl::cluster::Cluster;
@@ -9,39 +12,39 @@ use crate::ctl::output::{Format, items};
 use crate::ctl::pd_api::get;
 
 /// How long GC is held back after the command has been killed.
-const HOLD_SECONDS: i64 = 600;
+const HOLD_TTL: Duration = Duration::from_secs(600);
 /// The roles that may set a service safe point.
 const HOLDERS: [&str; 3] = ["gc", "cdc", "backup"];
 
-pub(super) struct GcHold<'a> {
+pub(super) struct GcGuard<'a> {
     session: &'a Session,
-    /// The id of the service safe point; `None` for a tenant.
-    service: Option<String>,
-    /// The keyspace whose safe point applies, or `None` for the cluster's.
-    keyspace: Option<u32>,
+    /// `None` for a tenant.
+    hold: Option<GcHold>,
+    scopes: GcScopes,
 }
 
-impl<'a> GcHold<'a> {
+impl<'a> GcGuard<'a> {
     /// Holds nothing yet. The timestamp `now` names the hold.
-    pub(super) async fn new(cluster: &Cluster, session: &'a Session, now: u64) -> Result<GcHold<'a>> {
+    pub(super) async fn new(cluster: &Cluster, session: &'a Session, now: u64) -> Result<GcGuard<'a>> {
         let mut keyspace = session.scope.keyspace;
         if is_tenant(cluster).await {
             note(
                 "without the role cdc, gc or backup, the watch does not hold GC back, and fails if GC passes it; \
                  it also does not notice a restore",
             );
-            return Ok(GcHold { session, service: None, keyspace });
+            return Ok(GcGuard { session, hold: None, scopes: GcScopes::one(keyspace) });
         }
         if let Some(id) = keyspace {
             let own_safe_points = session.stores.pd.keyspace_safe_points().await?;
             keyspace = own_safe_points.iter().any(|(other, _)| *other == id).then_some(id);
         }
-        Ok(GcHold { session, service: Some(format!("basalt-watch-{now}")), keyspace })
+        let scopes = GcScopes::one(keyspace);
+        Ok(GcGuard { session, hold: Some(GcHold::new(format!("basalt-watch-{now}"), scopes.clone())), scopes })
     }
 
     /// Returns whether GC waits for the watch.
     pub(super) fn is_held(&self) -> bool {
-        self.service.is_some()
+        self.hold.is_some()
     }
 
     /// Moves the hold to `ts`, and fails if GC has passed that. Waits for PD without limit, since the stores cannot
@@ -49,12 +52,12 @@ impl<'a> GcHold<'a> {
     pub(super) async fn renew(&self, ts: u64) -> Result<()> {
         let (stores, pd) = (&self.session.stores, &self.session.stores.pd);
         let attempt = async || {
-            let lowest = match (&self.service, self.keyspace) {
-                (Some(service), keyspace) => pd.set_service_safe_point(keyspace, service, ts, HOLD_SECONDS).await?,
-                (None, Some(keyspace)) => pd.safe_point_of_keyspace(keyspace).await?,
-                (None, None) => 0,
-            };
-            Ok(if self.keyspace.is_none() { lowest.max(pd.gc_safe_point().await?) } else { lowest })
+            Ok(match &self.hold {
+                Some(hold) => {
+                    Box::pin(hold.renew(pd, ts, HOLD_TTL)).await?.map_or_else(|passed| passed.safe_point, |()| ts)
+                }
+                None => self.scopes.safe_point(pd).await?,
+            })
         };
         let safe_point = loop {
             match stores.retry(if self.is_held() { "hold GC back" } else { "read the safe point" }, attempt).await {
@@ -66,15 +69,15 @@ impl<'a> GcHold<'a> {
         Ok(())
     }
 
-    /// Ends the hold that has started at `ts`. It also expires by itself.
-    pub(super) async fn release(&self, ts: u64) {
-        if let Some(service) = &self.service {
-            drop(self.session.stores.pd.set_service_safe_point(self.keyspace, service, ts, 0).await);
+    /// Ends the hold. It also expires by itself.
+    pub(super) async fn release(&self) {
+        if let Some(hold) = &self.hold {
+            drop(hold.release(&self.session.stores.pd).await);
         }
     }
 }
 
-/// The stock PD and releases up to 0.3.0 lack the route, so a failure counts as false.
+/// The stock PD lacks the route, so a failure counts as false.
 async fn is_tenant(cluster: &Cluster) -> bool {
     if cluster.channels.tls.is_none() {
         return false;

@@ -13,8 +13,6 @@ use super::locks::{Snapshot, Wait, lock_of};
 
 /// Maximum number of pairs per scan request.
 const PAGE_PAIRS: u32 = 256;
-/// The highest keyspace ID.
-const KEYSPACE_MAX: u32 = 0xFF_FFFF;
 
 /// Raw and transactional keys are separate: neither API finds the keys of the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,27 +30,24 @@ pub(super) struct Scope {
 }
 
 impl Scope {
-    /// Returns the mode byte and the keyspace ID as one number, under API V2.
-    fn prefix(self) -> Option<u32> {
+    /// Returns the keys of the keyspace, under API V2.
+    fn keys(self) -> Option<base::KeyRange> {
         let mode = if self.mode == Mode::Raw { b'r' } else { b'x' };
-        self.keyspace.map(|id| u32::from(mode) << 24 | id & KEYSPACE_MAX)
+        self.keyspace.map(|id| base::KeyRange::of_keyspace(mode, id))
     }
 
     /// Returns a user's key as requests carry it.
     pub(super) fn full_key(self, key: &[u8]) -> Bytes {
-        self.prefix().into_iter().flat_map(u32::to_be_bytes).chain(key.iter().copied()).collect()
+        [&self.keys().unwrap_or_default().start, key].concat().into()
     }
 
     pub(super) fn user_key(self, full_key: &[u8]) -> &[u8] {
-        full_key.get(self.prefix().map_or(0, |prefix| size_of_val(&prefix))..).unwrap_or_default()
+        full_key.get(self.keyspace.map_or(0, |_| base::keyspace::PREFIX_BYTES)..).unwrap_or_default()
     }
 
     /// Like [`Self::full_key`] for the end of a range. An empty `end` is the end of the keyspace.
     pub(super) fn full_end(self, end: &[u8]) -> Bytes {
-        let Some(prefix) = self.prefix().filter(|_| end.is_empty()) else { return self.full_key(end) };
-        let next = (prefix + 1).to_be_bytes();
-        // Stores accept only the bare next mode byte as the end of a mode.
-        Bytes::copy_from_slice(if self.keyspace == Some(KEYSPACE_MAX) { &next[..1] } else { &next })
+        self.keys().filter(|_| end.is_empty()).map_or_else(|| self.full_key(end), |keys| keys.end)
     }
 
     /// Returns whether keys are stored as they are. All others are stored and routed in memcomparable form.
@@ -258,7 +253,7 @@ mod tests {
             (scope(Mode::Txn, None), b"k", b""),
             (scope(Mode::Raw, Some(0)), b"r\0\0\0k", b"r\0\0\x01"),
             (scope(Mode::Txn, Some(0x1FF)), b"x\0\x01\xffk", b"x\0\x02\0"),
-            (scope(Mode::Txn, Some(KEYSPACE_MAX)), b"x\xff\xff\xffk", b"y"),
+            (scope(Mode::Txn, Some(0xFF_FFFF)), b"x\xff\xff\xffk", b"y"),
         ];
         for (scope, full_key, end) in cases {
             assert_eq!((&scope.full_key(b"k")[..], &scope.full_end(b"")[..]), (full_key, end), "{scope:?}");

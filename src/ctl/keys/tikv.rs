@@ -1,8 +1,9 @@
 //! Keeps the key commands from harming a TiKV cluster under API V1, whose change feed mishandles two kinds of keys.
 
 use anyhow::{Result, anyhow, bail, ensure};
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, KeyRange, Region};
+use client::{Attempt, Region};
 use pd_client::tikv_stores;
 use proto::kvrpcpb::RawScanRequest;
 use proto::metapb::Store;

@@ -5,10 +5,11 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use client::{Change, ChangeFeed, DeletedRange, Extras, FeedOptions, KeyRange};
+use base::KeyRange;
+use client::{Change, ChangeFeed, DeletedRange, Extras, FeedOptions};
 use serde_json::{Value, json};
 
-use super::gc_hold::GcHold;
+use super::gc_hold::GcGuard;
 use super::session::{Mode, Session};
 use super::{Keys, tikv};
 use crate::ctl::console::note;
@@ -46,11 +47,11 @@ pub(super) async fn run(keys: &Keys<'_>, args: WatchArgs) -> Result<()> {
     ensure!(checkpoint <= now, "--from is in the future; the current timestamp is {now}");
     ensure!(checkpoint <= until, "--until must not be before --from, which is {checkpoint}");
     Box::pin(tikv::check_watch(session, &range)).await?;
-    let hold = Box::pin(GcHold::new(keys.cluster, session, now)).await?;
+    let hold = Box::pin(GcGuard::new(keys.cluster, session, now)).await?;
     let sort_bytes = (args.sort_memory as usize) << 20;
     let watch = Watch { keys, session, range, sort_bytes, sees_restores: hold.is_held().into(), hold };
     let result = watch.follow(ChangeFeed::new(&session.stores, watch.options(checkpoint)), (until, now)).await;
-    watch.hold.release(checkpoint).await;
+    watch.hold.release().await;
     result
 }
 
@@ -59,7 +60,7 @@ struct Watch<'a> {
     session: &'a Session,
     range: KeyRange,
     sort_bytes: usize,
-    hold: GcHold<'a>,
+    hold: GcGuard<'a>,
     /// Whether the user may read PD's records of restores.
     sees_restores: Cell<bool>,
 }
@@ -114,7 +115,12 @@ impl Watch<'_> {
     async fn removals_after(&self, ts: u64) -> Result<Vec<Change>> {
         let options = self.options(ts);
         let (mut feed, mut removals) = (ChangeFeed::unsorted(&self.session.stores, options), Vec::new());
+        let mut reported_at = executor::now();
         while !feed.has_scanned() {
+            if executor::now().since(reported_at) >= REPORT_INTERVAL {
+                note(&format!("looking for later range deletes: {}", feed.last_failure().unwrap_or("scanning")));
+                reported_at = executor::now();
+            }
             let changes = feed.next().await?.into_iter();
             removals.extend(changes.filter(|change| change.range.as_ref().is_some_and(|range| range.is_incomplete)));
         }

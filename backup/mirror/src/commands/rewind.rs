@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use backup::Progress;
+use base::KeyRange;
+use base::KeySet;
 use base::TimeStamp;
-use client::{Change, ChangeFeed, Extras, FeedOptions, KeyRange, LockPolicy};
+use client::{Change, ChangeFeed, Extras, FeedOptions, LockPolicy};
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::cdcpb::event::Row;
 
@@ -32,19 +34,19 @@ pub fn export<'a>(
 ) -> Command<'a, bool> {
     Box::pin(async move {
         let former = sides[1];
-        let Some((fenced, since)) = despite_run(async || fence_for_export(sides, stopped_stores).await).await? else {
+        let Some((fenced, moments)) = despite_run(async || fence_for_export(sides, stopped_stores).await).await? else {
             return Ok(false);
         };
         Box::pin(end_flashbacks(former, &fenced)).await?;
         // A trial may have deleted these keys on the new primary, so that this cluster has their only copy.
         for range in keys::cut(&sides[0].changed_at_promotion().await?, &keys::parts(former.api, false)) {
-            Box::pin(export_rows(former, range, Query::rows(since, options.page_bytes), sink)).await?;
+            Box::pin(export_rows(former, range, Query::rows(moments.promoted_at, options.page_bytes), sink)).await?;
         }
         for range in keys::parts(former.api, false) {
-            Box::pin(export_range((former, &fenced), range, (since, options), sink)).await?;
+            Box::pin(export_range((sides, &fenced), range, (moments, options), sink)).await?;
         }
         let (_, gaps) = former.retry("read the gaps", async || Ok(former.pd.mirror_record_and_gaps().await?)).await?;
-        let ranges = keys::union(gaps.iter().filter_map(keys::of_gap));
+        let ranges = KeySet::union(gaps.iter().filter_map(keys::of_gap));
         ranges.into_iter().map(Lost::Range).try_for_each(sink).map(|()| true)
     })
 }
@@ -59,8 +61,17 @@ async fn despite_run<T>(step: impl AsyncFn() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Returns the former primary's fenced record and the promotion's frontier, unless the rewind has already begun.
-async fn fence_for_export(sides: [&Side; 2], stopped_stores: &[u64]) -> Result<Option<(MirrorRecord, u64)>> {
+/// Where the histories of the two clusters part.
+#[derive(Clone, Copy)]
+struct Moments {
+    /// The new primary has all commits of the former one up to here.
+    common: u64,
+    /// The promotion's frontier. A former primary that was restored from a copy may have other commits below it.
+    promoted_at: u64,
+}
+
+/// Returns the former primary's fenced record, unless the rewind has already begun.
+async fn fence_for_export(sides: [&Side; 2], stopped_stores: &[u64]) -> Result<Option<(MirrorRecord, Moments)>> {
     let (pair, former) = (Pair::read(sides).await?, sides[1]);
     let [primary, seen] = &pair.records;
     match pair.state {
@@ -73,12 +84,17 @@ async fn fence_for_export(sides: [&Side; 2], stopped_stores: &[u64]) -> Result<O
         }
         _ => return Err(pair.refusal()),
     }
-    if !former.hold_gc(primary.promoted_at, seen.gc_hold_s).await? {
+    let (promoted_at, mut common) = (primary.promoted_at, primary.promoted_at);
+    if may_have_gone_back(seen, primary) {
+        // The mirror held GC back, so the safe point is a moment that the standby had passed too.
+        common = common.min(seen.checkpoint.max(former.safe_points().await?.highest()));
+    }
+    if !former.hold_gc(common, seen.gc_hold_s).await? {
         return Err(Error::Refused(format!(
             "GC on {former} has passed the promotion, so its later writes cannot be listed; back it up, and use --discard"
         )));
     }
-    Ok(Some((fence_for_good(former, seen, stopped_stores).await?, primary.promoted_at)))
+    Ok(Some((fence_for_good(former, seen, stopped_stores).await?, Moments { common, promoted_at })))
 }
 
 async fn export_rows(
@@ -98,10 +114,18 @@ async fn export_rows(
     Ok(())
 }
 
+/// Returns whether `primary` had the outcome of `change` at its timestamp. A moment that it cannot read counts as no.
+async fn has_change(primary: &Side, change: &Change) -> bool {
+    let mut keys = KeyRange::of_key(&change.key);
+    keys.end = change.range.as_ref().map_or(keys.end, |range| range.end.clone());
+    let Ok((covered, rows)) = primary.read_values(&keys, Query::rows(change.commit_ts, 1)).await else { return false };
+    covered == keys && rows.first().map(|row| &row.value) == change.value.as_ref()
+}
+
 async fn export_range(
-    (former, fenced): (&Side, &MirrorRecord),
+    ([primary, former], fenced): ([&Side; 2], &MirrorRecord),
     range: KeyRange,
-    (checkpoint, options): (u64, &Options),
+    (Moments { common: checkpoint, promoted_at }, options): (Moments, &Options),
     sink: &mut dyn FnMut(Lost) -> Result<()>,
 ) -> Result<()> {
     let (is_raw, extras) =
@@ -114,12 +138,11 @@ async fn export_range(
         let ts = former.announce(fenced).await?.saturating_add(1).max(former.timestamp().await?);
         let mut last = (feed.resolved(), executor::now());
         while feed.resolved() < ts {
-            feed.next()
-                .await
-                .map_err(|error| former.error(error))?
-                .into_iter()
-                .map(Lost::Change)
-                .try_for_each(&mut *sink)?;
+            for change in feed.next().await.map_err(|error| former.error(error))? {
+                if change.commit_ts > promoted_at || !Box::pin(has_change(primary, &change)).await {
+                    sink(Lost::Change(change))?;
+                }
+            }
             match feed.last_failure() {
                 Some(cause) if last.0 == feed.resolved() && executor::now().since(last.1) > former.timeouts.retry => {
                     return Err(former.error(format!("failed to list its lost writes: {cause}")));

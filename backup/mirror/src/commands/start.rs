@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use backup::Progress;
+use base::KeyRange;
 use base::TimeStamp;
-use client::KeyRange;
 use pd_client::{MirrorRecord, MirrorRole};
 use proto::kvrpcpb::ApiVersion;
 use proto::{ClusterLevels, Level};
@@ -45,7 +45,7 @@ pub fn start<'a>(
             State::Mirroring(0) => return Ok(false),
             State::OneSided(1) | State::Rewinding(1) if is_unfinished => standby.clone(),
             State::Absent => {
-                Box::pin(check([source, target], stopped_stores)).await?;
+                Box::pin(check([source, target], stopped_stores, progress)).await?;
                 let checkpoint = target.timestamp().await?;
                 let change = |seen| MirrorRecord {
                     next_role: MirrorRole::Standby,
@@ -88,8 +88,8 @@ pub fn start<'a>(
 }
 
 /// Refuses what cannot work, before anything changes.
-async fn check([source, target]: [&Side; 2], stopped_stores: &[u64]) -> Result<()> {
-    source.check_no_raw_v1_keys().await?;
+async fn check([source, target]: [&Side; 2], stopped_stores: &[u64], progress: &dyn Progress) -> Result<()> {
+    source.check_no_raw_v1_keys(progress).await?;
     if source.is_tikv && target.is_tikv {
         return Err(Error::Refused("both clusters run TiKV; one must run Basalt".into()));
     }

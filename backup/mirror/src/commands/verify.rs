@@ -9,8 +9,10 @@ use std::time::Duration;
 
 use backup::{Progress, Unit};
 use base::Instant;
+use base::KeyRange;
+use base::KeySet;
 use bytes::Bytes;
-use client::{Change, KeyRange};
+use client::Change;
 use pd_client::{ForeignCommits, MirrorRecord};
 
 use super::saver::{Saver, save_foreign};
@@ -94,7 +96,7 @@ struct Suspect {
 impl Suspect {
     /// Unless `has_stable_values`, the key counts as the same difference whatever its values are.
     fn add(&mut self, Mismatch { key, source, target }: Mismatch<'_>, has_stable_values: bool) {
-        let single = keys::single(key);
+        let single = KeyRange::of_key(key);
         self.range = Some(self.range.as_ref().map_or(single.clone(), |range| range.hull(&single)));
         self.keys += 1;
         self.has_own_values |= target.is_some();
@@ -178,7 +180,7 @@ impl Verifier<'_> {
         if valid_until > 0 {
             self.catch_up(FIRST_STALL_TIMEOUT).await?;
         }
-        source.check_no_raw_v1_keys().await?;
+        source.check_no_raw_v1_keys(self.progress).await?;
         let loss = source.loss().await?;
         let needs_consent = (target.is_tikv || loss.is_some()) && !self.has_consent();
         let mut result =
@@ -400,5 +402,5 @@ fn change_of(found: &Mismatch<'_>, ts: u64) -> Change {
 }
 
 fn ranges_of(suspects: &[Suspect]) -> Vec<KeyRange> {
-    keys::union(suspects.iter().filter_map(|suspect| suspect.range.clone()))
+    KeySet::union(suspects.iter().filter_map(|suspect| suspect.range.clone()))
 }

@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 
 use backup::{Progress, Unit};
-use client::{KeyRange, Region};
+use base::KeyRange;
+use base::KeySet;
+use client::Region;
 use pd_client::{MirrorHole, MirrorRecord, MirrorRole};
 use proto::basalt::MirrorRequest;
 
@@ -66,7 +68,7 @@ pub(crate) async fn finish_rewinding(
     (rewound.frontier, rewound.complete_at) =
         (record.frontier, if rewound.changed.is_empty() { record.complete_at() } else { 0 });
     let doubts = record.doubts.iter().filter(|_| !stays_standby).flat_map(|doubt| keys::all_from_stored(&doubt.ranges));
-    rewound.changed = keys::coarsen(&keys::union(rewound.changed.into_iter().chain(doubts)), RANGES_MAX);
+    rewound.changed = keys::coarsen(&KeySet::union(rewound.changed.into_iter().chain(doubts)), RANGES_MAX);
     if let Some(first) = rewound.changed.first().filter(|_| record.next_role == MirrorRole::Primary && !is_forced) {
         return Err(Error::Refused(format!(
             "{side} cannot be taken back to its frontier in {first}, after an import, a range delete, a recovery or a foreign commit; open it \
@@ -157,7 +159,7 @@ pub(super) fn without_progress(record: MirrorRecord) -> MirrorRecord {
 
 async fn become_standby(side: &Side, seen: &MirrorRecord, changed: &[KeyRange], start: Option<u64>) -> Result<()> {
     let change = |record: MirrorRecord| {
-        let pending = keys::union(record.pending.iter().map(keys::from_stored).chain(changed.iter().cloned()));
+        let pending = KeySet::union(record.pending.iter().map(keys::from_stored).chain(changed.iter().cloned()));
         let checkpoint = start.unwrap_or(record.position());
         MirrorRecord {
             frontier: if pending.is_empty() { checkpoint } else { 0 },

@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use base::KeyRange;
 use base::TimeStamp;
 use bytes::Bytes;
-use client::{Change, ChangeFeed, FeedOptions, KeyRange};
+use client::{Change, ChangeFeed, FeedOptions};
 use futures_util::future::try_join_all;
 use pd_client::MirrorRecord;
 use proto::kvrpcpb::ApiVersion;
@@ -66,14 +67,14 @@ async fn undo_range(
     // Release 0.4.0 neither marks its transactions nor watches for others.
     let is_own = |change: &Change| change.txn_source == OWN_SOURCE || record.watched_until == 0;
     let earlier = async |key: &Bytes| {
-        let (_, mut rows) = side.scan(&keys::single(key), query).await?;
+        let (_, mut rows) = side.scan(&KeyRange::of_key(key), query).await?;
         Ok(rows.pop().unwrap_or_else(|| row_of(Change { commit_ts: query.ts, key: key.clone(), ..Change::default() })))
     };
     let mut progress = (0, executor::now());
     while feed.resolved() < last {
         let changes = feed.next().await.map_err(|error| side.error(error))?;
         let foreign = changes.iter().filter(|change| change.range.is_none() && !is_own(change));
-        rewound.changed.extend(foreign.map(|change| keys::single(&change.key)).reduce(|all, one| all.hull(&one)));
+        rewound.changed.extend(foreign.map(|change| KeyRange::of_key(&change.key)).reduce(|all, one| all.hull(&one)));
         let is_due = |change: &Change| change.range.is_none() && change.commit_ts <= last && is_own(change);
         let written: BTreeSet<Bytes> = changes.into_iter().filter(is_due).map(|change| change.key).collect();
         for some in Vec::from_iter(written).chunks(KEYS_AT_ONCE) {

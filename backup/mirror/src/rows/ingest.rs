@@ -1,7 +1,8 @@
 //! Adds the pages of a first copy as files, which spares the standby its Raft log and its memtables.
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, Failure, KeyRange};
+use client::{Attempt, Failure};
 use futures_util::future::try_join_all;
 use proto::basalt::{MirrorClient, MirrorRequest};
 use proto::import_sstpb::{self as pb, SstMeta};

@@ -1,7 +1,7 @@
 //! Pages of the rows at a timestamp.
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::KeyRange;
 use proto::basalt::MirrorRequest;
 use proto::cdcpb::event::Row;
 use proto::rpc;

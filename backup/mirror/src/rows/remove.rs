@@ -1,6 +1,7 @@
 //! Removes a large range from a Basalt at once, after the frontier has passed the removal.
 
-use client::{KeyRange, Region};
+use base::KeyRange;
+use client::Region;
 use pd_client::MirrorRecord;
 
 use super::{Query, Writer};

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Change, ChangeFeed, FeedOptions, KeyRange};
+use client::{Change, ChangeFeed, FeedOptions};
 
 use super::{Page, Query, row_of};
 use crate::{Result, Side};

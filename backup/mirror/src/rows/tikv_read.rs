@@ -2,8 +2,9 @@
 
 use std::cell::RefCell;
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, Change, Failure, KeyRange, LockPolicy, Region};
+use client::{Attempt, Change, Failure, LockPolicy, Region};
 use proto::cdcpb::event::Row;
 use proto::kvrpcpb::{self as kv, ApiVersion, Context, KvPair};
 

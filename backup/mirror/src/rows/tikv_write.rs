@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
+use base::KeyRange;
 use base::TimeStamp;
-use client::{Attempt, Change, Failure, KeyRange, LockPolicy, Region};
+use client::{Attempt, Change, Failure, LockPolicy, Region};
 use proto::cdcpb::event::Row;
 use proto::cdcpb::event::row::OpType;
 use proto::kvrpcpb::{self as kv, KvPair, Mutation, Op};

@@ -1,6 +1,7 @@
 //! Writes rows to a standby.
 
-use client::{Attempt, KeyRange, Region};
+use base::KeyRange;
+use client::{Attempt, Region};
 use futures_util::{TryStreamExt as _, stream};
 use proto::basalt::MirrorRequest;
 use proto::cdcpb::event::Row;

@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use backup::Unit;
+use base::KeyRange;
+use base::KeySet;
 use bytes::Bytes;
-use client::{Backoff, KeyRange};
+use client::Backoff;
 use pd_client::{MirrorRecord, StoredRange};
 
 use super::reconcile::Reconciler;
@@ -54,7 +56,7 @@ impl<'a> Copy<'a> {
             session.copied_regions.update(|done| done + 1);
             session.progress.advance(1);
         };
-        let left = keys::union(session.source.in_lanes(ranges, lanes, step, count).await?.into_iter().chain(later));
+        let left = KeySet::union(session.source.in_lanes(ranges, lanes, step, count).await?.into_iter().chain(later));
         if left.is_empty() {
             session.progress.note("the standby has all data, and is catching up");
         }

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use client::{Change, KeyRange};
+use base::KeyRange;
+use client::Change;
 use proto::cdcpb::event::Row;
 use proto::kvrpcpb::ApiVersion;
 

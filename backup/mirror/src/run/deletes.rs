@@ -3,7 +3,8 @@
 //! The feeds go on while the checkpoint stands still, so the list needs a bound. Beyond it, the entries are joined into a
 //! few ranges, which are reconciled.
 
-use client::KeyRange;
+use base::KeyRange;
+use base::KeySet;
 
 use super::frontier::Lack;
 use crate::keys;
@@ -39,7 +40,7 @@ impl Deletes {
         let ts = all.iter().map(|delete| delete.ts).fold(u64::MAX, u64::min);
         let until = all.iter().map(|delete| delete.unknown_until.unwrap_or(delete.ts)).fold(0, u64::max);
         let ranges =
-            keys::coarsen(&keys::union(all.into_iter().map(|delete| delete.range)), self.count_max.div_ceil(2));
+            keys::coarsen(&KeySet::union(all.into_iter().map(|delete| delete.range)), self.count_max.div_ceil(2));
         self.lack.add(until, ranges.iter().cloned());
         self.waiting.extend(ranges.into_iter().map(|range| Delete { range, ts, unknown_until: Some(until) }));
     }

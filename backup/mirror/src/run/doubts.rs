@@ -3,7 +3,8 @@
 //! A table can take hours to compare, and a promotion would lose all commits of that time if the frontier waited. A *doubt*
 //! is therefore compared in steps, one at each checkpoint, and the copy counts as complete only up to its start.
 
-use client::KeyRange;
+use base::KeyRange;
+use base::KeySet;
 use pd_client::MirrorDoubt;
 
 use crate::keys;
@@ -15,7 +16,7 @@ const WAITING_MAX: usize = 32;
 const LOSS: &str = "an unsafe recovery";
 
 fn doubt(cause: String, since: u64, ranges: impl IntoIterator<Item = KeyRange>, is_running: bool) -> MirrorDoubt {
-    let ranges = keys::all_to_stored(keys::coarsen(&keys::union(ranges), RANGES_MAX));
+    let ranges = keys::all_to_stored(keys::coarsen(&KeySet::union(ranges), RANGES_MAX));
     MirrorDoubt { cause, since, pending: if is_running { Vec::new() } else { ranges.clone() }, ranges, is_running }
 }
 
@@ -69,7 +70,7 @@ mod tests {
     fn the_list_is_bounded_and_loses_no_key() {
         let mut doubts = Vec::new();
         (1..100).for_each(|id| add_job(&mut doubts, job(id, true)));
-        let pending = keys::union(doubts.iter().flat_map(|doubt| keys::all_from_stored(&doubt.pending)));
+        let pending = KeySet::union(doubts.iter().flat_map(|doubt| keys::all_from_stored(&doubt.pending)));
         assert!(doubts.len() <= WAITING_MAX && doubts.iter().any(|doubt| doubt.since == 1));
         assert!((1..100).all(|id| pending.iter().any(|range| range.covers(&job(id, true).ranges[0]))));
     }

@@ -7,7 +7,8 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use base::Instant;
-use client::{Change, ChangeFeed, Extras, FeedOptions, KeyRange, LockPolicy};
+use base::KeyRange;
+use client::{Change, ChangeFeed, Extras, FeedOptions, LockPolicy};
 use executor::Notify;
 use futures_util::future::select_all;
 use pd_client::MirrorRole;

@@ -3,7 +3,8 @@
 //! The standby never changes its data at or below the frontier. What the feeds lack is therefore written at a checkpoint,
 //! and the timestamps since the last frontier are *skipped*. The keys that were written late have a *hole* there.
 
-use client::KeyRange;
+use base::KeyRange;
+use base::KeySet;
 use pd_client::{MirrorHole, MirrorRecord};
 
 use crate::keys;
@@ -29,7 +30,7 @@ impl Lack {
         self.until = self.until.max(until);
         self.ranges.extend(ranges);
         if self.ranges.len() > 4 * RANGES_MAX {
-            self.ranges = keys::coarsen(&keys::union(std::mem::take(&mut self.ranges)), 2 * RANGES_MAX);
+            self.ranges = keys::coarsen(&KeySet::union(std::mem::take(&mut self.ranges)), 2 * RANGES_MAX);
         }
     }
 }
@@ -41,7 +42,7 @@ pub(super) fn holes(ranges: &[KeyRange], period: MirrorHole) -> Vec<MirrorHole> 
 
 fn encoded_holes(ranges: impl Iterator<Item = KeyRange>, period: MirrorHole) -> Vec<MirrorHole> {
     let widened = ranges.map(|range| keys::from_stored(&keys::to_stored(range).widened(BOUND_BYTES_MAX)));
-    let ranges = keys::all_to_stored(keys::coarsen(&keys::union(widened), RANGES_MAX));
+    let ranges = keys::all_to_stored(keys::coarsen(&KeySet::union(widened), RANGES_MAX));
     ranges.into_iter().map(|range| MirrorHole { range, ..period }).collect()
 }
 

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use base::Instant;
+use base::KeyRange;
+use base::KeySet;
 use bytes::Bytes;
-use client::KeyRange;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use pd_client::{MirrorDoubt, MirrorGap, MirrorHole, MirrorRecord, MirrorRole};
 
@@ -126,7 +127,7 @@ impl Publisher<'_> {
 
     /// Reconciles the stale and the polled keys, and adds them to `lack`. Returns the timestamp of the last commit.
     async fn close_gaps(&mut self, reconciler: &Reconciler<'_>, ts: u64, lack: &mut Lack) -> Result<u64> {
-        let (session, stale) = (self.session, keys::union(std::mem::take(&mut self.stale)));
+        let (session, stale) = (self.session, KeySet::union(std::mem::take(&mut self.stale)));
         if let Some(first) = stale.first() {
             let obstacle = format!("the mirror compares {first}, which has changed without rows in the feed");
             session.doing(&obstacle, reconciler.ranges(&stale, None)).await?;

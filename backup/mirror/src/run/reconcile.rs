@@ -5,8 +5,9 @@
 
 use std::cell::{Cell, RefCell};
 
+use base::KeyRange;
+use base::KeySet;
 use base::{Instant, TokenBucket};
-use client::KeyRange;
 use pd_client::{MirrorHole, MirrorRecord};
 use proto::cdcpb::event::Row;
 
@@ -123,7 +124,7 @@ impl<'a> Reconciler<'a> {
             rest = range.after(&covered);
         }
         let add = |ranges: &RefCell<Vec<KeyRange>>| {
-            ranges.replace(keys::union(ranges.take().into_iter().chain([page.range.clone()])));
+            ranges.replace(KeySet::union(ranges.take().into_iter().chain([page.range.clone()])));
         };
         add(&self.removals);
         if page.versions > page.keys {

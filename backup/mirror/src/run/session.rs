@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use backup::Progress;
 use base::Instant;
-use client::KeyRange;
+use base::KeyRange;
 use executor::Notify;
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;

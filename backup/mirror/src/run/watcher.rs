@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use client::{Backoff, ChangeFeed, FeedOptions, KeyRange};
+use base::KeyRange;
+use client::{Backoff, ChangeFeed, FeedOptions};
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
 use pd_client::{ForeignCommits, MirrorRecord};

@@ -24,6 +24,8 @@ use regions::RegionCache;
 
 /// The time limit of a request, none of which reads more than some megabytes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A search for raw keys that takes longer is announced.
+const SILENT_SEARCH: Duration = Duration::from_secs(5);
 
 /// A connection to a cluster, bound to one core. It is displayed as the addresses of its PD.
 #[derive(derive_more::Deref, derive_more::Display)]
@@ -131,9 +133,19 @@ impl Side {
     }
 
     /// Refuses a cluster with raw keys of API V1, which no mirror can follow.
-    pub(crate) async fn check_no_raw_v1_keys(&self) -> Result<()> {
+    pub(crate) async fn check_no_raw_v1_keys(&self, progress: &dyn backup::Progress) -> Result<()> {
         let has_any = match self.api {
-            ApiVersion::V1 => self.has_raw_v1_keys().await.map_err(|error| self.error(error))?,
+            ApiVersion::V1 => {
+                let mut search = Box::pin(self.has_raw_v1_keys());
+                let found = match executor::timeout(SILENT_SEARCH, &mut search).await {
+                    Ok(found) => found,
+                    Err(_) => {
+                        progress.note(&format!("reading all of {self} to rule out raw keys, which API V1 hides"));
+                        search.await
+                    }
+                };
+                found.map_err(|error| self.error(error))?
+            }
             api => api == ApiVersion::V1ttl,
         };
         if has_any {

@@ -1,7 +1,8 @@
 //! Proves that a cluster could serve, before it gets a role in which it must.
 
 use backup::{Progress, Unit};
-use client::{Attempt, KeyRange, LockPolicy, Region};
+use base::KeyRange;
+use client::{Attempt, LockPolicy, Region};
 use proto::basalt::{MirrorRequest, MirrorResponse};
 use proto::kvrpcpb::{self as kv, ApiVersion};
 use proto::rpc::Code;

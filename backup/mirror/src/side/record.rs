@@ -3,7 +3,9 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use client::{Attempt, Backoff, Failure, KeyRange};
+use base::KeyRange;
+use base::KeySet;
+use client::{Attempt, Backoff, Failure};
 use futures_util::future::join_all;
 use pd_client::{MirrorGap, MirrorRecord, tikv_stores};
 use proto::basalt::{MirrorClient, MirrorRequest, MirrorResponse};
@@ -29,7 +31,7 @@ impl Side {
     pub(crate) async fn changed_at_promotion(&self) -> Result<Vec<KeyRange>> {
         let (_, gaps) = self.retry("read the gaps", async || Ok(self.pd.mirror_record_and_gaps().await?)).await?;
         let is_of_promotion = |gap: &&MirrorGap| gap.is_named(PROMOTION_GAP);
-        Ok(keys::union(gaps.iter().filter(is_of_promotion).filter_map(keys::of_gap)))
+        Ok(KeySet::union(gaps.iter().filter(is_of_promotion).filter_map(keys::of_gap)))
     }
 
     /// Stores `change` of the record, for as long as that has the generation of `seen`. Returns the stored record.

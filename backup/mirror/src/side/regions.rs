@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use base::Instant;
+use base::KeyRange;
+use base::KeySet;
 use base::codec::memcomparable;
 use bytes::Bytes;
-use client::{Attempt, Extent, Failure, KeyRange, LockPolicy, Region};
+use client::{Attempt, Extent, Failure, LockPolicy, Region};
 use futures_util::{TryStreamExt as _, stream};
 use proto::basalt::{MirrorClient, MirrorRequest, MirrorResponse};
 use proto::kvrpcpb::{self as kv, Context};
@@ -171,6 +173,6 @@ impl Side {
             Ok(())
         };
         stream::try_unfold(true, &next_part).try_for_each_concurrent(lanes.count.max(1), &finish).await?;
-        Ok(crate::keys::union(left.take().into_iter().chain(queue.take())))
+        Ok(KeySet::union(left.take().into_iter().chain(queue.take())))
     }
 }

@@ -1,4 +1,4 @@
-//! Sets of key ranges, and a scan of their regions that can be continued after the regions have changed.
+//! The key ranges of a scheduling job, and a scan of their regions that can be continued after the regions have changed.
 
 use crate::region_tree::{Region, RegionTree};
 use base::keys::{check_bounds, overlaps};
@@ -40,7 +40,7 @@ pub enum KeyRangesError {
     LongKey(String),
 }
 
-/// Disjoint ranges, in key order.
+/// Disjoint ranges, in key order. Unlike a [`base::KeySet`], it keeps adjacent ranges apart, because users name them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Vec<KeyRange>")]
 pub struct KeyRanges(Vec<KeyRange>);

@@ -7,7 +7,6 @@ mod output;
 mod planner;
 #[cfg(test)]
 mod planner_tests;
-mod ranges;
 mod task;
 
 pub use output::{FAILED, FINISHED, StageOutput};

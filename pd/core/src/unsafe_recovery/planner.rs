@@ -8,7 +8,7 @@
 //! 3. Empty regions fill the ranges that no region has claimed.
 //! 4. Force leaders that were not needed exit.
 
-use super::ranges::{Range, RangeSet};
+use base::{KeyRange, KeySet};
 use prost::Message as _;
 use proto::metapb::{Peer, Region, RegionEpoch};
 use proto::pdpb::{DemoteFailedVoters, PeerReport, RecoveryPlan, StoreReport};
@@ -27,7 +27,7 @@ pub(super) type Reports = BTreeMap<u64, StoreReport>;
 #[derive(Debug, Default)]
 pub(super) struct Known {
     /// The ranges of the regions with a peer on a failed store.
-    affected: RangeSet,
+    affected: KeySet,
     version_max: u64,
 }
 
@@ -37,7 +37,7 @@ impl Known {
         for region in regions {
             known.version_max = known.version_max.max(epoch_of(region).version);
             if !region.peers.iter().all(|peer| is_alive(peer.store_id)) {
-                known.affected.claim(&region.start_key, &region.end_key);
+                known.affected.insert(keys_of(region));
             }
         }
         known
@@ -169,16 +169,16 @@ pub(super) fn next_round(reports: &Reports, known: &Known, alloc_id: &mut dyn Fn
     if let Some(round) = force_leaders(&groups) {
         return Some(round);
     }
-    let (mut claimed, mut round) = (RangeSet::default(), Round::new(Stage::Demote));
+    let (mut claimed, mut round) = (KeySet::default(), Round::new(Stage::Demote));
     for group in &groups {
-        let parts = claimed.claim(&group.head.region.start_key, &group.head.region.end_key);
+        let parts = claimed.missing(&keys_of(group.head.region));
+        claimed.insert(keys_of(group.head.region));
         if group.is_lost {
             rebuild(group, parts, alloc_id, &mut round);
         }
     }
-    let holes = claimed.claim(&Default::default(), &Default::default());
-    let mut hole_set = RangeSet::default();
-    holes.iter().for_each(|(start, end)| drop(hole_set.claim(start, end)));
+    let holes = claimed.missing(&KeyRange::default());
+    let hole_set = KeySet::from_iter(holes.clone());
     let is_in_hole = |survivor: &Survivor<'_>| hole_set.overlaps(&survivor.region.start_key, &survivor.region.end_key);
     for group in &groups {
         // Other voters may need the vote of a removed peer until they have applied its removal.
@@ -205,15 +205,19 @@ fn force_leaders(groups: &[Group<'_>]) -> Option<Round> {
     round.if_any()
 }
 
+fn keys_of(region: &Region) -> KeyRange {
+    KeyRange { start: region.start_key.clone(), end: region.end_key.clone() }
+}
+
 /// Plans what becomes of a lost region, of whose range newer regions have left only `parts`.
-fn rebuild(group: &Group<'_>, parts: Vec<Range>, alloc_id: &mut dyn FnMut() -> u64, round: &mut Round) {
+fn rebuild(group: &Group<'_>, parts: Vec<KeyRange>, alloc_id: &mut dyn FnMut() -> u64, round: &mut Round) {
     let Survivor { peer, region, .. } = group.head;
     if group.head.is_corrupt() && !parts.is_empty() {
         round.corrupt.push(region.clone());
     }
     match &parts[..] {
         [] => group.survivors.iter().for_each(|other| round.plan(other.peer.store_id).tombstones.push(region.id)),
-        [(start, end)] if (start, end) == (&region.start_key, &region.end_key) => {
+        [part] if *part == keys_of(region) => {
             let has_failed = |other: &&Peer| other.id != peer.id && !is_available(&group.survivors, other);
             let failed_voters = region.peers.iter().filter(has_failed).copied().collect();
             round.plan(peer.store_id).demotes.push(DemoteFailedVoters { region_id: region.id, failed_voters });
@@ -234,7 +238,7 @@ fn rebuild(group: &Group<'_>, parts: Vec<Range>, alloc_id: &mut dyn FnMut() -> u
 /// Spreads the new regions over the stores, starting with the one that has the fewest peers.
 fn create_regions(
     reports: &Reports,
-    holes: Vec<Range>,
+    holes: Vec<KeyRange>,
     version_max: u64,
     alloc_id: &mut dyn FnMut() -> u64,
 ) -> Option<Round> {
@@ -250,7 +254,7 @@ fn create_regions(
 }
 
 /// Returns `base` with these region and peer ids, range and epoch.
-fn with_sole_voter(base: &Region, ids: (u64, u64), store_id: u64, range: Range, epoch: RegionEpoch) -> Region {
+fn with_sole_voter(base: &Region, ids: (u64, u64), store_id: u64, range: KeyRange, epoch: RegionEpoch) -> Region {
     let peers = vec![Peer { id: ids.1, store_id, ..Peer::default() }];
-    Region { id: ids.0, start_key: range.0, end_key: range.1, region_epoch: Some(epoch), peers, ..base.clone() }
+    Region { id: ids.0, start_key: range.start, end_key: range.end, region_epoch: Some(epoch), peers, ..base.clone() }
 }

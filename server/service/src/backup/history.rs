@@ -39,10 +39,10 @@ pub(super) async fn check(
         let Some(counts_destructions) = call.job.intact else { return Ok(call.job.selection) };
         return match search(until, counts_destructions).await?.filter(|record| !record.is_import) {
             None => Ok(call.job.selection),
-            Some(RangeDelete { ts, .. }) => Err(BackupError::Failed(format!(
-                "a range of region {region} was deleted at {ts}, with all its earlier versions; make a full backup of a \
-                 later moment, or of other keys"
-            ))),
+            Some(RangeDelete { start, end, ts, .. }) => {
+                let keys = base::KeyRange { start, end }.user_keys().unwrap_or_default();
+                Err(BackupError::Failed(format!("{}{keys} at {ts}", external_storage::BACKUP_NOT_INTACT)))
+            }
         };
     }
     let remedy = |why: String| BackupError::Failed(why + "; make a full backup");

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use base::{CoreId, RegionId};
+use base::{CoreId, RegionId, first_key_from};
 use bytes::Bytes;
-use mvcc::backup::{Selection, first_key_from};
+use mvcc::backup::Selection;
 use mvcc::raw::RawMode;
 use mvcc::txn::TimeStamp;
 use proto::kvrpcpb::{self as kv, Context, KeyRange};
@@ -134,9 +134,8 @@ fn user_range(region: &metapb::Region, format: RawMode) -> Option<KeyRange> {
 }
 
 fn overlap(a: &KeyRange, b: &KeyRange) -> Option<KeyRange> {
-    let start_key = (&a.start_key).max(&b.start_key).clone();
-    let end_key = [&a.end_key, &b.end_key].into_iter().filter(|end| !end.is_empty()).min().cloned().unwrap_or_default();
-    (end_key.is_empty() || start_key < end_key).then_some(KeyRange { start_key, end_key })
+    let [a, b] = [a, b].map(|range| base::KeyRange { start: range.start_key.clone(), end: range.end_key.clone() });
+    a.intersect(&b).map(|both| KeyRange { start_key: both.start, end_key: both.end })
 }
 
 #[cfg(test)]

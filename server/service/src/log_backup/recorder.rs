@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use backup_log::Checkpoints;
-use base::{CoreId, RegionId, keys};
+use base::{CoreId, RegionId};
 use bytes::Bytes;
 use cdc::{Extras, RangeDelete, Selection};
 use mvcc::txn::TimeStamp;
@@ -95,9 +95,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Returns the part of `range` in `[start, end)`, if any.
 fn clamp(range: &Selection, start: &Bytes, end: &Bytes) -> Option<Selection> {
-    let (start, end) =
-        (start.max(&range.start).clone(), if keys::ends_before(end, &range.end) { end } else { &range.end }.clone());
-    keys::contains(&start, &end, &start).then_some(Selection { start, end, ..*range })
+    let bounds = base::KeyRange { start: start.clone(), end: end.clone() };
+    let base::KeyRange { start, end } = bounds.intersect(&(range.start.clone(), range.end.clone()).into())?;
+    Some(Selection { start, end, ..*range })
 }
 
 impl Recorder {

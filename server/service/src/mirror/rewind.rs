@@ -71,7 +71,7 @@ fn plan_range(
     (is_raw, ts): (bool, TimeStamp),
 ) -> Result<Option<Bytes>, ReadError> {
     if !is_raw && !rewind.remove_locks(view, start, end)? {
-        return Ok(Some(cdc::first_key_from(start).into()));
+        return Ok(Some(base::first_key_from(start).into()));
     }
     let cf = if is_raw { Cf::Default } else { Cf::Write };
     let rest = rewind.remove_versions(view, (cf, ts), view.keys_after(cf, start, end, ts.0))?;

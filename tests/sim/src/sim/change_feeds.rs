@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::client::{Change, ChangeFeed, Client, Extras, FeedOptions, KeyRange, LockPolicy, Timeouts};
+use ::client::{Change, ChangeFeed, Client, Extras, FeedOptions, LockPolicy, Timeouts};
+use base::KeyRange;
 use base::Prng;
 use bytes::Bytes;
 use checkers::txn::Txn;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::client::{Change, Client, DeletedRange, Extent, KeyRange, LockPolicy, Region};
+use ::client::{Change, Client, DeletedRange, Extent, LockPolicy, Region};
+use base::KeyRange;
 use backup::log::{self, Index, Log};
 use backup::{Cause, ExistingKeys, PointInTime};
 use base::{Prng, TimeStamp};

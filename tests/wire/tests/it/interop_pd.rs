@@ -489,3 +489,25 @@ fn unsafe_recovery_plans_are_executed() {
     let mut stock = StockCluster::start(FAST_HEARTBEATS);
     crate::unsafe_recovery::lose_two_of_three_nodes(&mut stock.cluster);
 }
+
+#[test]
+#[ignore = "needs the stock PD: make interop"]
+fn a_hold_on_gc_acts_alike_on_both_pds() {
+    let (stock, options) = (StockCluster::start(""), ClusterOptions { certificates: None, ..Default::default() });
+    let own = Cluster::start(options);
+    for address in [stock.cluster.pd.clone(), own.pd.clone()] {
+        executor::run_one(executor::IoChoice::Epoll, async move || {
+            let pd = pd_client::PdClient::connect(&[address], Default::default()).await.expect("PD serves");
+            let (ttl, ts) = (Duration::from_secs(600), pd.timestamps(1).await.expect("a timestamp") - 100);
+            let scopes = pd_client::GcScopes::of(&pd, &[Default::default()], false).await.expect("the scopes");
+            let hold = pd_client::GcHold::new("test".into(), scopes);
+            assert_eq!(hold.renew(&pd, ts, ttl).await, Ok(Ok(())));
+            assert_eq!(pd.advance_txn_safe_point(None, ts + 10).await, Ok(ts));
+            assert_eq!(hold.release(&pd).await, Ok(()));
+            assert_eq!(pd.advance_txn_safe_point(None, ts + 10).await, Ok(ts + 10));
+            assert_eq!(hold.renew(&pd, ts, ttl).await, Ok(Err(pd_client::GcPassed { ts, safe_point: ts + 10 })));
+            std::io::Result::Ok(())
+        })
+        .expect("the executor runs");
+    }
+}

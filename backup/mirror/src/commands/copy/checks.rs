@@ -1,8 +1,9 @@
 //! What a copy refuses before it changes anything, and the mark of an unfinished copy.
 
+use base::KeyRange;
 use base::codec::decode_memcomparable;
 use bytes::Bytes;
-use client::{Failure, KeyRange};
+use client::Failure;
 use pd_client::{MirrorRole, tikv_stores};
 use proto::kvrpcpb::{ApiVersion, KvPair};
 

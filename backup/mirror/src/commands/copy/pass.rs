@@ -4,8 +4,9 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use backup::{Progress, Unit};
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Failure, KeyRange};
+use client::Failure;
 use futures_util::future::try_join;
 use futures_util::{TryStreamExt as _, stream};
 use proto::kvrpcpb::KvPair;

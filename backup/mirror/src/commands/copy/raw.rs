@@ -1,7 +1,8 @@
 //! The raw requests of API V1. Regions are found by the keys as they are, without the encoding of all other keys.
 
+use base::KeyRange;
 use bytes::Bytes;
-use client::{Attempt, Failure, KeyRange, PageLimit, Region};
+use client::{Attempt, Failure, PageLimit, Region};
 use futures_util::future::try_join_all;
 use proto::kvrpcpb::{self as kv, ApiVersion, KvPair};
 

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use ::client::{Client, Error, Failure, KeyRange};
+use ::client::{Client, Error, Failure};
+use base::KeyRange;
 use bytes::Bytes;
 use proto::kvrpcpb::{self as kv, ApiVersion};
 

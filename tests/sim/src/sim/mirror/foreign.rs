@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use ::client::KeyRange;
+use base::KeyRange;
 use bytes::Bytes;
 use mirror::{Error, Lost, Saver, Side, VerifyOptions};
 use proto::kvrpcpb as kv;

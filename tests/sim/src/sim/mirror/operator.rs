@@ -169,7 +169,7 @@ impl Operator {
         let client = Client::new(&site::endpoints(self.sites[0]));
         if let Ok(now) = tikv.timestamp().await
             && Box::pin(remove_locks(&tikv, now)).await.is_ok()
-            && tikv.pd.set_global_gc_barrier(MirrorRecord::GC_BARRIER, 0, 0).await.is_ok()
+            && pd_client::GcHold::global(MirrorRecord::GC_BARRIER).release(&tikv.pd).await.is_ok()
             && client.pd.advance_safe_point(now).await.is_ok()
         {
             base::rare::reached("TiKV's GC ignores a mirror");

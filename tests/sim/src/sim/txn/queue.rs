@@ -8,7 +8,8 @@ use std::fmt::Debug;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ::client::{ChangeFeed, Extras, FeedOptions, KeyRange};
+use ::client::{ChangeFeed, Extras, FeedOptions};
+use base::KeyRange;
 use base::Prng;
 use bytes::Bytes;
 use futures_util::future::{join, join_all};

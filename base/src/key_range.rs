@@ -1,15 +1,28 @@
 //! The arithmetic of key ranges.
 
-use base::codec::{decode_memcomparable, memcomparable};
 use bytes::Bytes;
 
+use crate::codec::{decode_memcomparable, memcomparable};
+use crate::{first_key_from, keyspace};
+
 /// The keys in `[start, end)`. An empty end is unbounded, so the default is all keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Display)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the field names say it all")]
-#[display("[\"{}\", \"{}\")", start.escape_ascii(), end.escape_ascii())]
 pub struct KeyRange {
     pub start: Bytes,
     pub end: Bytes,
+}
+
+impl std::fmt::Display for KeyRange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "[\"{}\", \"{}\")", self.start.escape_ascii(), self.end.escape_ascii())
+    }
+}
+
+impl From<(Bytes, Bytes)> for KeyRange {
+    fn from((start, end): (Bytes, Bytes)) -> KeyRange {
+        KeyRange { start, end }
+    }
 }
 
 impl KeyRange {
@@ -18,12 +31,26 @@ impl KeyRange {
         KeyRange { start: Bytes::copy_from_slice(start), end: Bytes::copy_from_slice(end) }
     }
 
-    /// Returns the range of an API V2 keyspace for the key mode `r` or `x`.
+    /// Returns `key` alone.
+    pub fn of_key(key: impl AsRef<[u8]>) -> KeyRange {
+        KeyRange::new(key.as_ref(), &[key.as_ref(), &[0]].concat())
+    }
+
+    /// Returns the keys that start with `prefix`.
+    pub fn of_prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
+        let prefix = prefix.as_ref();
+        let mut end = prefix[..prefix.iter().rposition(|byte| *byte != 0xFF).map_or(0, |last| last + 1)].to_vec();
+        if let Some(last) = end.last_mut() {
+            *last += 1;
+        }
+        KeyRange::new(prefix, &end)
+    }
+
+    /// Returns the range of an API V2 keyspace for the key mode `r` or `x`, as requests must carry it.
     pub fn of_keyspace(mode: u8, id: u32) -> KeyRange {
-        let start = u32::from(mode) << 24 | id & 0xFF_FFFF;
-        let end = (start + 1).to_be_bytes();
-        // The last keyspace ends where its mode does.
-        KeyRange::new(&start.to_be_bytes(), if end[0] == mode { &end } else { &end[..1] })
+        let [start, end] = keyspace::prefixes(mode, id);
+        // Stores accept only the bare next mode byte as the end of a mode.
+        KeyRange::new(&start, if end[0] == mode { &end } else { &end[..1] })
     }
 
     /// Returns whether the range has no keys.
@@ -69,7 +96,7 @@ impl KeyRange {
 
     /// Returns the keys whose encodings lie in this range, if any. The bounds need not be encoded keys.
     pub fn user_keys(&self) -> Option<KeyRange> {
-        let [start, end] = [&self.start, &self.end].map(|bound| Bytes::from(cdc::first_key_from(bound)));
+        let [start, end] = [&self.start, &self.end].map(|bound| Bytes::from(first_key_from(bound)));
         (self.end.is_empty() || start < end).then_some(KeyRange { start, end })
     }
 
@@ -80,5 +107,17 @@ impl KeyRange {
             Err(_) => key.is_empty().then(Bytes::new),
         };
         Some(KeyRange { start: decode(&self.start)?, end: decode(&self.end)? })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prefix_ends_where_its_keys_do() {
+        assert_eq!(KeyRange::of_prefix(b"a\xff\xff"), KeyRange::new(b"a\xff\xff", b"b"));
+        assert_eq!(KeyRange::of_prefix(b"\xff"), KeyRange::new(b"\xff", b""));
+        assert_eq!(KeyRange::of_prefix(""), KeyRange::default());
     }
 }

@@ -32,10 +32,9 @@ pub fn first_key_from(mut bound: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use base::Prng;
-
     use super::*;
-    use crate::txn::key::encode;
+    use crate::Prng;
+    use crate::codec::memcomparable as encode;
 
     fn random_bytes(prng: &mut Prng, len_max: u64) -> Vec<u8> {
         const BYTES: [u8; 8] = [0, 0, 0, 1, 0xF7, 0xF8, 0xFE, 0xFF];
@@ -46,7 +45,7 @@ mod tests {
     fn user_keys_divide_where_their_encodings_do() {
         let mut prng = Prng::new(1);
         for _ in 0..2000 {
-            let mut bound = encode(&random_bytes(&mut prng, 18)).to_vec();
+            let mut bound = encode(&random_bytes(&mut prng, 18));
             bound.truncate(prng.below(40) as usize);
             bound.extend(random_bytes(&mut prng, 2));
             let first = first_key_from(&bound);
