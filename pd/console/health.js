@@ -20,7 +20,7 @@ const fromReport = ({ is_problem: isProblem, message }) =>
 
 /** @type {(store: Store, state: State) => Finding | null} */
 export function storeFinding(store, state) {
-  const worst = state.findings?.find(({ kind, ids }) => kind.startsWith("store-") && ids.includes(store.id));
+  const worst = state.findings.find(({ kind, ids }) => kind.startsWith("store-") && ids.includes(store.id));
   return worst ? fromReport(worst) : null;
 }
 
@@ -37,7 +37,7 @@ function show(level, title, ...details) {
 /** @type {(state: State, members: Member[]) => void} */
 export function showHealth(state, members) {
   const findings = [
-    ...(state.findings?.map(fromReport) ?? [warning(`PD's leader runs an older release. Use "basalt ctl health".`)]),
+    ...state.findings.map(fromReport),
     ...members.filter((member) => !member.health).map(({ name }) => problem(`PD member ${name} is unreachable.`)),
   ].sort((a, b) => a.level.localeCompare(b.level));
   const items = findings.slice(0, FINDINGS_MAX).map(({ level, text }) => element("li", level, text));

@@ -76,7 +76,7 @@ interface State {
   low_space_ratio: number;
   regions: number;
   mirror?: Mirror | null;
-  findings?: ReportedFinding[];
+  findings: ReportedFinding[];
   stores: Store[];
   operators: { count: number; first: string[] };
   points: Point[];

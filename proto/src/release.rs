@@ -31,6 +31,8 @@ impl Level {
     pub const V0_3: Level = Level(2);
     /// What release 0.4.0 understands.
     pub const V0_4: Level = Level(3);
+    /// The lowest level at which this release runs. A node raises an older directory to it.
+    pub const FLOOR: Level = Level::V0_4;
     /// The highest level that this release supports.
     pub const NEWEST: Level = Level(RELEASES.len() as u32);
 

@@ -11,8 +11,8 @@ use proto::logbackup::LogBackupService;
 use service::deadlock::DeadlockHandle;
 use service::{self, Forwarding, TikvService};
 use shard::{
-    Control, CoordinatorMessage, CoreHost, CoreMessage, MigrationMessage, ShardMessage, TxnMessage, admin, consistency,
-    gc, lifecycle, migration, snapshot,
+    Control, CoordinatorMessage, CoreHost, CoreMessage, MigrationMessage, ShardMessage, TxnMessage, admin, gc,
+    lifecycle, migration, snapshot,
 };
 
 use crate::coordinator::Coordinator;
@@ -51,7 +51,7 @@ pub(crate) fn start(
     let cdc = service::cdc::CdcEndpoint::new(&service, node.cdc_limits.clone());
     let router = cdc.add_to(router).add(diagnostics::service(&node.config.data_dir));
     let router = service::import::add_services(router, &service, node.config.shard.import);
-    let router = match node.config.shard.poses_as_tikv {
+    let router = match node.config.shard.testing.poses_as_tikv {
         true => router,
         false => service::mirror::add_service(router, &service, &node.config.shard),
     };
@@ -177,9 +177,6 @@ fn handle_shard_message(node: &Arc<Node>, host: &Rc<CoreHost>, service: &TikvSer
         }
         ShardMessage::SafePoint(points) => {
             host.shards().iter().for_each(|shard| gc::raise_safe_point(shard, points.clone()))
-        }
-        ShardMessage::ComputeHash { region, safe_point, reply } => {
-            consistency::start_check(host, region, safe_point, reply)
         }
         ShardMessage::TakeLoad { reply } => reply.send(shard::status::take_load(host, service.take_request_stats())),
         ShardMessage::Describe { reply } => {

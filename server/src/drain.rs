@@ -25,10 +25,7 @@ pub(crate) async fn remove_surplus_shards(node: Arc<Node>, coordinator: Rc<Coord
         // The mark covers one directory, and the start may have failed to delete the previous one.
         retry(async || finish_removal(&node).await).await;
         tracing::info!(shard = last.0, "draining a shard, because the node has fewer cores");
-        // An older release would take a shard that its beacons no longer list for a hung one.
-        while !(host.node.resources.version_gate.may_send(proto::Level::V0_3)
-            && coordinator.regions.retire(&host, last).await)
-        {
+        while !coordinator.regions.retire(&host, last).await {
             executor::sleep(POLL_INTERVAL).await;
         }
         let remove = move |ident: &mut NodeIdent| (ident.shards, ident.removing) = (last.0, true);

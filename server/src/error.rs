@@ -38,9 +38,14 @@ pub enum NodeError {
     #[error("there is no cluster yet to join; start its first node with --pd")]
     NoCluster,
     #[error(
-        "the cluster has TiKV stores, such as store {store}, and Basalt cannot share regions with TiKV; check the PD endpoints, or see \"Migrating from TiKV\" in docs/backup.md"
+        "the cluster has TiKV stores, such as store {store}, and Basalt cannot share regions with TiKV; check the PD endpoints, or see \"Migrating from TiKV\" in docs/migrating.md"
     )]
     TikvCluster { store: u64 },
+    #[error(
+        "store {store} at {address} runs release {release}; upgrade the cluster to 0.4.0 first, or stop all of its \
+         nodes before you start the first new one"
+    )]
+    OldStoreRuns { store: u64, release: String, address: String },
     #[error("the cluster's upgrade was finalized, so this release cannot read its data; start release {needed}")]
     OldRelease { needed: String },
     /// A part of the data directory is gone. The node's peers would vote without their votes and log entries.

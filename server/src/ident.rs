@@ -26,7 +26,7 @@ const LOG_DIR_FORMAT: u32 = 5;
 /// The contents of `node.json`. See docs/reference/formats.md.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdent {
-    /// The lowest format that can express the directory's level and encryption, so that older releases can open it.
+    /// 4, or 5 with a log directory. Formats 1 to 3 are only read.
     format: u32,
     /// With format 3: whether the level is 1.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -222,12 +222,8 @@ impl NodeIdent {
     }
 
     fn set_format(&mut self, level: Level, is_encrypted: bool) {
-        (self.format, self.awaits_gate, self.level, self.encrypted) = match (level > Level::V0_3, is_encrypted) {
-            _ if self.logs.is_some() => (LOG_DIR_FORMAT, false, Some(level), is_encrypted),
-            (true, _) => (LEVEL_FORMAT, false, Some(level), is_encrypted),
-            (false, true) => (ENCRYPTED_FORMAT, level == Level::V0_2, None, false),
-            (false, false) => (level.0, false, None, false),
-        };
+        self.format = if self.logs.is_some() { LOG_DIR_FORMAT } else { LEVEL_FORMAT };
+        (self.awaits_gate, self.level, self.encrypted) = (false, Some(level.max(Level::FLOOR)), is_encrypted);
     }
 
     /// Returns the directory of the Raft logs, unless they are in the data directory.
@@ -301,7 +297,6 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
             ident
         }
         None => NodeIdent {
-            format: 1,
             cluster_id: pd.cluster_id(),
             store_id: pd.alloc_id().await.map_err(pd_error)?,
             api: api_name(config.api).into(),
@@ -318,7 +313,9 @@ pub(crate) async fn identify(config: &NodeConfig, pd: &PdClient) -> Result<(Node
             let start = StoreStart { count: started.starts, nonce };
             Ok((started, Some(start)))
         }
-        Err(error) if ident.shards == 0 || started.is_encrypted() != ident.is_encrypted() => Err(error),
+        // An older release must not be able to open what this one writes.
+        Err(error) if ident.shards == 0 || ident.level() < Level::FLOOR => Err(error),
+        Err(error) if started.is_encrypted() != ident.is_encrypted() => Err(error),
         // A full disk must not prevent a start.
         Err(error) => {
             tracing::warn!(%error, "failed to record this start in node.json");
@@ -389,20 +386,19 @@ mod tests {
     }
 
     #[test]
-    fn each_level_has_the_format_of_its_release() {
-        for (level, formats) in [(Level::V0_2, [1, 3]), (Level::V0_3, [2, 3]), (Level::V0_4, [4, 4])] {
-            for (is_encrypted, format) in [false, true].into_iter().zip(formats) {
-                let mut ident = ident(0);
-                ident.set_format(Level::V0_2, is_encrypted);
-                ident.raise_level(level);
+    fn older_formats_are_raised_and_keep_their_encryption() {
+        for (format, level, is_encrypted) in [(1, Level::V0_2, false), (2, Level::V0_3, false), (3, Level::V0_3, true)]
+        {
+            let mut ident = NodeIdent { format, ..ident(0) };
+            assert_eq!((ident.level(), ident.is_encrypted()), (level, is_encrypted));
+            for (place, format) in [(None, 4), (Some(LogPlace { path: "/fast".into(), id: 1, saves: 0 }), 5), (None, 4)]
+            {
+                ident.switch_logs(place);
                 let stored = NodeIdent::parse(&serde_json::to_vec(&ident).expect("JSON")).expect("valid");
-                assert_eq!((stored.format, stored.level(), stored.is_encrypted()), (format, level, is_encrypted));
-                // Only while the logs are elsewhere must earlier releases refuse the directory.
-                for (place, format) in [(Some(LogPlace { path: "/fast".into(), id: 1, saves: 0 }), 5), (None, format)] {
-                    ident.switch_logs(place);
-                    let stored = NodeIdent::parse(&serde_json::to_vec(&ident).expect("JSON")).expect("valid");
-                    assert_eq!((stored.format, stored.level(), stored.is_encrypted()), (format, level, is_encrypted));
-                }
+                assert_eq!(
+                    (stored.format, stored.level(), stored.is_encrypted()),
+                    (format, Level::FLOOR, is_encrypted)
+                );
             }
         }
     }

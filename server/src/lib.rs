@@ -61,7 +61,7 @@ mod survey;
 mod unsafe_recovery;
 mod upgrade;
 
-pub use compare::{CompareError, Comparer, PreferError, RebuildError, Rebuilt, differences_found};
+pub use compare::{CompareError, Compared, Comparer, PreferError, RebuildError, Rebuilt, differences_found};
 pub use config::{
     BalanceConfig, ConfigChange, ConfigSource, DEFAULT_MAILBOX_CAPACITY, DiskConfig, EngineSettings, LogDirConfig,
     MemoryBudget, NodeConfig, NodeSettings, OVERRIDES_FILE, shard_dir,

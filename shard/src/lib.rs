@@ -92,7 +92,7 @@ pub use state::write::PendingWrite;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
     ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundSpacing, ShardConfig,
-    SnapshotConfig,
+    SnapshotConfig, TestConfig,
 };
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};
 pub use types::injected_bug::InjectedBug;
@@ -107,5 +107,5 @@ pub use types::records::{
     ApplyHashRecord, ApplyingRecord, HorizonPart, MergeRecord, PeerExtra, PeerRecord, RemovalRecord, SHARD_STATE_KEY,
     ShardState, SplitRecord,
 };
-pub use types::report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
+pub use types::report::{PeerView, RegionDescription, RegionReport, ResolvedTimestamps, ShardDescription};
 pub use types::tombstone::{Merged, Tombstone, Tombstones, merge_tombstones};

@@ -44,7 +44,7 @@ pub fn refuse_foreign_data(data_dir: &Path) -> Result<()> {
     {
         bail!(
             "{} is a data directory of {owner} (it has {path}), which Basalt cannot open and has not changed; use an \
-             empty directory, and see \"Migrating from TiKV\" in docs/backup.md",
+             empty directory, and see \"Migrating from TiKV\" in docs/migrating.md",
             data_dir.display()
         );
     }

@@ -150,8 +150,8 @@ keys! {
     /// TiKV API version, 1 or 2, which sets the format of keys and raw values. Fixed at the first start.
     #[key("storage.api-version", "integer")]
     api_version: u64 = 1,
-    /// Longest key that can be written or deleted. Values outside 1 KiB to 32 KiB are clamped with a warning. More than
-    /// the default applies only while no store runs 0.2.0 or earlier. Use the same value on all nodes.
+    /// Longest key that can be written or deleted. Values outside 1 KiB to 32 KiB are clamped with a warning.
+    /// Use the same value on all nodes.
     #[key("storage.max-key-size", "size")]
     max_key_size: u64 = ShardConfig::default().key_bytes_max as u64,
     /// Stores a TTL with each raw value. Always on with API V2. Fixed at the first start.

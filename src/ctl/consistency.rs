@@ -1,35 +1,22 @@
-//! `basalt ctl consistency`: has all replicas of a region hash their data at the same Raft entry, and compares the
-//! hashes.
+//! `basalt ctl consistency`: runs the nodes' comparison of replicas at once, and at full speed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use base::{KeyRange, KeySet};
+use pd_client::ReplicaHash;
 use proto::{metapb, pdpb};
 use serde_json::{Value, json};
+use server::{Compared, Comparer};
 
 use super::cluster::{Cluster, rpc_context};
 use super::console::Console;
 use crate::error_chain;
 
-/// Timeout of one request to a status server.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the hashes of one region. A node can read several hundred MiB in this time.
-const HASH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Attempts to find a region's leader, and to compare the region under a stable GC safe point.
-const ATTEMPTS: u32 = 20;
-
-/// The result of comparing one region.
-enum Outcome {
-    Same {
-        index: u64,
-        keys: u64,
-        bytes: u64,
-    },
-    Different(Vec<(u64, Value)>),
-    /// The comparison failed, for example because the leader changed or a node is down.
-    Unknown(String),
-}
+/// How long a region is tried again, for example while it elects a leader or a replica receives a snapshot.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 impl Cluster {
     /// Compares one region, or all regions if `region` is `None`, and prints each result.
@@ -37,17 +24,14 @@ impl Cluster {
     /// # Errors
     /// Replicas differ, or a region could not be compared.
     pub(super) async fn consistency(&self, region: Option<u64>, console: &Console) -> Result<()> {
-        let request = pdpb::GetAllStoresRequest { header: self.header(), ..Default::default() };
-        let stores = self.pd.get_all_stores(rpc_context(), &request).await?.stores;
+        let comparer = Comparer::new(self.pd_client().await?, self.channels.clone());
         let (mut same, mut different, mut unknown) = (0, 0, 0);
-        let mut results = Vec::new();
-        let is_selected = |meta: &metapb::Region| region.is_none_or(|region| region == meta.id);
-        let found = self.all_regions().await?.into_iter().filter_map(|found| found.region);
-        let mut pending: VecDeque<metapb::Region> = found.filter(is_selected).collect();
-        while let Some(meta) = pending.pop_front() {
-            let outcome =
-                self.compare(&stores, &meta).await.unwrap_or_else(|error| Outcome::Unknown(error_chain(&error)));
-            if let Outcome::Unknown(_) = outcome
+        let (mut results, mut tried) = (Vec::new(), KeySet::default());
+        let mut pending = self.untried(&tried).await?;
+        pending.retain(|meta| region.is_none_or(|region| region == meta.id));
+        while let Some(mut meta) = pending.pop_front() {
+            let outcome = Box::pin(self.compare(&comparer, &mut meta)).await;
+            if outcome.is_err()
                 && let Some(merge_target) = self.merge_target(&meta).await?
             {
                 console.progress(&format!("region {}: has merged into region {}\n", meta.id, merge_target.id))?;
@@ -57,12 +41,18 @@ impl Cluster {
                 }
                 continue;
             }
-            console.progress(&format!("region {}: {}\n", meta.id, describe(&outcome)))?;
-            results.push(to_json(meta.id, &outcome));
+            let (text, result) = describe(meta.id, &outcome);
+            console.progress(&format!("region {}: {text}\n", meta.id))?;
+            results.push(result);
             match outcome {
-                Outcome::Same { .. } => same += 1,
-                Outcome::Different(_) => different += 1,
-                Outcome::Unknown(_) => unknown += 1,
+                Ok(compared) if compared.is_equal() => same += 1,
+                Ok(_) => different += 1,
+                Err(_) => unknown += 1,
+            }
+            tried.insert(KeyRange { start: meta.start_key, end: meta.end_key });
+            if pending.is_empty() && region.is_none() {
+                // A region may have split since it was listed.
+                pending = self.untried(&tried).await?;
             }
         }
         console.result(&results.into(), "")?;
@@ -74,27 +64,32 @@ impl Cluster {
         }
     }
 
-    /// Compares one region. Each replica runs GC independently, so each hashes only the data that survives GC at PD's
-    /// safe point. If the safe point advances meanwhile, a replica may have removed more, so a difference is retried.
-    async fn compare(&self, stores: &[metapb::Store], region: &metapb::Region) -> Result<Outcome> {
-        let tls = self.channels.tls.as_ref();
-        for _ in 0..ATTEMPTS {
-            let (index, hashes) = hashes(stores, region, self.safe_point().await?, tls).await?;
-            let first = &hashes[0].1;
-            let number = |name: &str| first[name].as_u64().unwrap_or(0);
-            if hashes.iter().all(|(_, hash)| hash == first) {
-                return Ok(Outcome::Same { index, keys: number("keys"), bytes: number("bytes") });
-            }
-            if self.safe_point().await? <= number("safe_point") {
-                return Ok(Outcome::Different(hashes));
-            }
-        }
-        bail!("the GC safe point advanced during every attempt")
+    /// Returns the regions that have other keys than the `tried` ones.
+    async fn untried(&self, tried: &KeySet) -> Result<VecDeque<metapb::Region>> {
+        let regions = self.all_regions().await?.into_iter().filter_map(|found| found.region);
+        Ok(regions.filter(|region| !tried.covers(&region.start_key, &region.end_key)).collect())
     }
 
-    async fn safe_point(&self) -> Result<u64> {
-        let request = pdpb::GetGcSafePointRequest { header: self.header() };
-        Ok(self.pd.get_gc_safe_point(rpc_context(), &request).await?.safe_point)
+    /// Compares all replicas of `region`, and updates it if it changes meanwhile.
+    async fn compare(&self, comparer: &Comparer, region: &mut metapb::Region) -> Result<Compared> {
+        let mut deadline = None;
+        loop {
+            let error = match Box::pin(comparer.compare(region, true)).await {
+                Ok(compared) => {
+                    let is_whole = compared.replicas.len() == region.peers.len();
+                    ensure!(is_whole || !compared.is_equal(), "a replica that may differ does not respond");
+                    return Ok(compared);
+                }
+                Err(error) => error,
+            };
+            if executor::now() >= *deadline.get_or_insert(executor::now() + RETRY_TIMEOUT) {
+                return Err(error.into());
+            }
+            executor::sleep(RETRY_PAUSE).await;
+            let (header, region_id) = (self.header(), region.id);
+            let request = pdpb::GetRegionByIdRequest { header, region_id, ..Default::default() };
+            *region = self.pd.get_region_by_id(rpc_context(), &request).await?.region.context("the region is gone")?;
+        }
     }
 
     /// Returns the region that covers the start key of `source`, if `source` has been merged away.
@@ -112,93 +107,30 @@ impl Cluster {
     }
 }
 
-fn describe(outcome: &Outcome) -> String {
-    match outcome {
-        Outcome::Same { index, keys, bytes } => format!("the same at entry {index}: {keys} keys, {bytes} bytes"),
-        Outcome::Different(hashes) => {
-            let each = hashes.iter().map(|(store, hash)| format!("store {store}: {hash}"));
-            format!("DIFFERENT: {}", each.collect::<Vec<_>>().join(", "))
+/// Returns the outcome as text and as JSON.
+fn describe(region: u64, outcome: &Result<Compared>) -> (String, Value) {
+    let compared @ Compared { index, safe_point, replicas } = match outcome {
+        Ok(compared) => compared,
+        Err(error) => {
+            let error = error_chain(error);
+            return (
+                format!("not compared: {error}"),
+                json!({ "region": region, "result": "unknown", "error": error }),
+            );
         }
-        Outcome::Unknown(error) => format!("not compared: {error}"),
+    };
+    if compared.is_equal() {
+        let (keys, bytes) = replicas.iter().map(|(replica, bytes)| (replica.keys, *bytes)).max().unwrap_or_default();
+        let result = json!({ "region": region, "result": "same", "index": index, "keys": keys, "bytes": bytes });
+        return (format!("the same at entry {index}: {keys} keys, {bytes} bytes"), result);
     }
-}
-
-fn to_json(region: u64, outcome: &Outcome) -> Value {
-    match outcome {
-        Outcome::Same { index, keys, bytes } => {
-            json!({ "region": region, "result": "same", "index": index, "keys": keys, "bytes": bytes })
-        }
-        Outcome::Different(hashes) => {
-            let replicas: Value = hashes.iter().map(|(store, hash)| json!({ "store": store, "hash": hash })).collect();
-            json!({ "region": region, "result": "different", "replicas": replicas })
-        }
-        Outcome::Unknown(error) => json!({ "region": region, "result": "unknown", "error": error }),
-    }
-}
-
-/// Tries each peer until the leader starts a consistency check. Returns the index at which the replicas hash.
-async fn start_check(addresses: &[(u64, String)], region: u64, safe_point: u64, tls: Option<&net::Tls>) -> Result<u64> {
-    let mut last_error = anyhow!("the region has no peers");
-    for attempt in 0..ATTEMPTS {
-        if attempt > 0 {
-            // The leader may be changing.
-            executor::sleep(Duration::from_millis(250)).await;
-        }
-        for (_, address) in addresses {
-            match get(address, &format!("/consistency?region={region}&safe_point={safe_point}"), tls).await {
-                Ok(response) => return response["index"].as_u64().context("the leader's response has no index"),
-                Err(error) => last_error = error,
-            }
-        }
-    }
-    Err(last_error)
-}
-
-/// Starts a consistency check. Returns its index and each replica's store ID and hash.
-async fn hashes(
-    stores: &[metapb::Store],
-    region: &metapb::Region,
-    safe_point: u64,
-    tls: Option<&net::Tls>,
-) -> Result<(u64, Vec<(u64, Value)>)> {
-    let deadline = executor::now() + HASH_TIMEOUT;
-    let mut addresses = Vec::new();
-    for peer in &region.peers {
-        let store = stores.iter().find(|store| store.id == peer.store_id);
-        let store = store.with_context(|| format!("PD does not know store {}", peer.store_id))?;
-        addresses.push((store.id, store.status_address.clone()));
-    }
-    'restart: loop {
-        ensure!(executor::now() <= deadline, "timed out, because a replica kept passing the entry without hashing");
-        let index = start_check(&addresses, region.id, safe_point, tls).await?;
-        let mut found = Vec::new();
-        for (store, address) in &addresses {
-            loop {
-                let peer = get(address, &format!("/region?region={}", region.id), tls).await?;
-                if peer["hashed"]["index"].as_u64() == Some(index) {
-                    found.push((*store, peer["hashed"].clone()));
-                    break;
-                }
-                if executor::now() > deadline {
-                    bail!("timed out waiting for the hash of store {store} at entry {index}");
-                }
-                executor::sleep(Duration::from_millis(50)).await;
-                // The peer passed the index without hashing: it migrated to another shard or applied a snapshot.
-                let is_past = peer["applied_index"].as_u64() >= Some(index);
-                if is_past && peer["hashing"].as_u64() != Some(index) {
-                    continue 'restart;
-                }
-            }
-        }
-        return Ok((index, found));
-    }
-}
-
-/// Fetches a JSON document from a node's status server.
-async fn get(address: &str, path: &str, tls: Option<&net::Tls>) -> Result<Value> {
-    let net::HttpResponse { status, body, .. } = net::fetch(address, tls, ("GET", path), b"", HTTP_TIMEOUT).await?;
-    if status != 200 {
-        bail!("{address}: {}", String::from_utf8_lossy(&body).trim());
-    }
-    Ok(serde_json::from_slice(&body)?)
+    let hashes = replicas.iter().map(|(ReplicaHash { store, hash, keys }, bytes)| {
+        (store, json!({ "index": index, "safe_point": safe_point, "hash": hash, "keys": keys, "bytes": bytes }))
+    });
+    let text: Vec<String> = hashes.clone().map(|(store, hash)| format!("store {store}: {hash}")).collect();
+    let replicas: Value = hashes.map(|(store, hash)| json!({ "store": store, "hash": hash })).collect();
+    (
+        format!("DIFFERENT: {}", text.join(", ")),
+        json!({ "region": region, "result": "different", "replicas": replicas }),
+    )
 }

@@ -10,7 +10,7 @@ use proto::kvrpcpb::{ApiVersion, LockInfo};
 use serde_json::json;
 
 use super::cluster::Cluster;
-use super::console::{Console, note};
+use super::console::Console;
 use super::output::table;
 
 #[derive(clap::Subcommand)]
@@ -188,8 +188,6 @@ async fn reset_safe_points(pd: &PdClient, console: &Console) -> Result<()> {
     }
     if changes.is_empty() {
         text += "no safe point is in the future\n";
-    } else {
-        note("restart any node of release 0.3.0 or older, because it keeps the old safe point until then");
     }
     console.result(&json!({ "changes": changes }), &text)
 }

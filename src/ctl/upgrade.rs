@@ -148,7 +148,6 @@ async fn describe_member(cluster: &Cluster, member: &pdpb::Member) -> Value {
     let (release, supported) = if member.git_hash == "basalt" {
         match fetch.await {
             None => (json!("unreachable"), json!(0)),
-            Some(status) if status["basalt_release"].is_null() => (json!("<=0.3.0"), json!(Level::V0_3)),
             Some(status) => (status["basalt_release"].clone(), status["basalt_supported_level"].clone()),
         }
     } else {

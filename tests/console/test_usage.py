@@ -86,12 +86,11 @@ def test_nodes_that_do_not_report_are_named(start, console):
             page = console(about["pd"])
             note = page.locator("#usage .not-reporting")
             expect(note).to_contain_text(f"Store {node.id} ({node.address}) does not report: failed to read its status")
-            # A server that knows no such route stands for the status port of an older release.
-            older = metapb.Store()
-            older.CopyFrom(known)
-            older.status_address = about["pd"]
-            registered = cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=older), timeout=30)
+            misplaced = metapb.Store()
+            misplaced.CopyFrom(known)
+            misplaced.status_address = about["pd"]
+            registered = cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=misplaced), timeout=30)
             assert not registered.header.HasField("error"), registered
-            expect(note).to_contain_text("does not report: its release has no metering")
+            expect(note).to_contain_text("status 404")
         finally:
             os.kill(node.pid, signal.SIGCONT)

@@ -55,6 +55,8 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         odd, good, _ = (store.id for store in cluster.stores)
         for store in cluster.stores[1:]:
             assert not store.ask(kv.UnsafeDestroyRangeRequest(start_key=b"d", end_key=b"e")).error
+        [compared] = ctl.json("consistency", "--all")
+        assert (compared["result"], compared["keys"]) == ("same", 2), "a range that only some stores have destroyed"
     with start("compare", nodes=3, config=CONFIG, keeps_data=True) as cluster:
         lead_from_first_node(cluster)
         assert differences(Ctl(cluster.pd_address)) == [], "a range that is being destroyed is not compared"
@@ -65,6 +67,7 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         ctl = Ctl(cluster.pd_address)
         [region] = (region["id"] for region in ctl.json("regions"))
         wait_for("the finding", lambda: differences(ctl) == [(region, [odd])])
+        assert "the replicas of 1 regions differ" in ctl.error("consistency", "--all")
         health = ctl.run("health")
         advice = re.search(r"`basalt ctl (rebuild-replica .*)`", health.stdout)[1].split()
         assert health.returncode == 1 and advice[-2:] == ["--store", str(odd)]

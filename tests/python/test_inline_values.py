@@ -2,14 +2,12 @@
 
 import json
 import subprocess
-import time
 from pathlib import Path
 
 from client.batch import ask_in_batch
 from client.calls import get, prewrite, put
 from client.patience import wait_for
-from client.protos import kv, metapb, pdpb
-from test_upgrade import CONFIG, unpack
+from client.protos import metapb, pdpb
 
 from client import replicas
 
@@ -39,36 +37,6 @@ def test_a_node_that_joins_after_an_old_store_takes_the_format_of_the_cluster(fo
         assert not cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=old)).header.error.type
     with start("late-node", nodes=2):
         assert json.loads((folder / "late-node/data/node-2/node.json").read_text())["level"] == 3
-
-
-def test_no_value_is_inline_while_a_store_could_still_go_back(folder, start):
-    unpack(folder / "unmarked", "0f390f4-v1.tar.xz")
-    with start("unmarked", nodes=2, cores=2, config=CONFIG) as cluster:
-
-        def stores():
-            return cluster.pd.GetAllStores(pdpb.GetAllStoresRequest(header=cluster.header)).stores
-
-        def register_third(git_hash):
-            third.git_hash = git_hash
-            assert not cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=third)).header.error.type
-
-        def writes_inline():
-            value = b"%d" % cluster.timestamps(1) * 50
-            commit_in_one_phase(cluster, {b"\1": value})
-            direct = cluster.client(b"").using(request_source="basalt_direct")
-            default_cf = direct.ask(kv.RawScanRequest(start_key=b"\1", limit=1))
-            assert not default_cf.HasField("region_error")
-            return value not in [pair.value for pair in default_cf.kvs]
-
-        [third] = [store for store in stores() if not store.git_hash]
-        wait_for("a leader that runs", lambda: cluster.place(b"").leader.store_id not in (0, third.id))
-        register_third("basalt-0.3.0")
-        wait_for("two marks", lambda: sum(store.git_hash.endswith("+format.2") for store in stores()) == 2)
-        # The nodes list the stores once a second.
-        time.sleep(3)
-        assert not writes_inline()
-        register_third("basalt-0.3.0+format.2")
-        wait_for("an inline value", writes_inline)
 
 
 def test_batched_gets_of_inline_values_share_a_snapshot_and_need_no_point_read(start):

@@ -238,7 +238,7 @@ def test_writes_go_on_during_an_outage_and_are_logged_after_it(source, cluster, 
         wait_for("a report", lambda: "log-backup-fails" in findings(source))
         assert "must share the storage" in status(source)["errors"][0]
         with urllib.request.urlopen(f"http://{source.pd_address}/console/data/state", timeout=30) as state:
-            assert json.load(state)["notices"][0]["kind"] == "log-backup-fails"
+            assert "log-backup-fails" in [finding["kind"] for finding in json.load(state)["findings"]]
         assert source.stores[0].metric("basalt_log_backup_buffered_bytes") < 16 << 20
         assert "backup-stream" in str(source.http("gc/safepoint"))
         (tmp_path / "lock").rename(tmp_path / "log/log.lock")

@@ -134,7 +134,7 @@ def test_what_stock_tools_send_is_accepted(pd):
 def test_the_status_port_checks_its_parameters(stores):
     address = stores[0]["status_address"]
     assert ignored(address, "GET /status?shard=1") == ["shard"]
-    for line in "GET /consistency?region=2&safe_point=now", "POST /config?persist=maybe":
+    for line in "GET /region?region=two", "POST /config?persist=maybe":
         assert request(address, line, {})[0] == 400, line
     assert ok(address, "GET /config?full=true") == ok(address, "GET /config")
     assert request(address, "GET /debug/pprof/trace?seconds=1")[0] == 404

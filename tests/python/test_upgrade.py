@@ -3,12 +3,13 @@
 import json
 import subprocess
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
+import grpc
 import pytest
 from client.cluster import Cluster
 from client.ctl import Ctl
-from client.patience import wait_for
 from client.protos import metapb, pdpb
 from client.servers import start_node, start_pd
 from test_released_data import RELEASED
@@ -30,28 +31,17 @@ def status(ctl, command="status"):
     return found["state"], found["level"], found["can_go_back_to"]
 
 
-def is_reminded(ctl):
-    return "upgrade finalize" in ctl.run("health").stdout
-
-
 def console_stores(cluster):
     with urllib.request.urlopen(f"http://{cluster.pd_address}/console/data/state", timeout=30) as response:
         return json.load(response)["stores"]
 
 
-def test_an_upgrade_can_be_undone_until_it_is_finalized(folder, start):
+def test_older_directories_are_raised_and_keep_old_stores_away(folder, start):
     root = folder / "upgrade"
     unpack(root, "76bcde4-v1.tar.xz")
     with start("upgrade", nodes=3, cores=2, config=CONFIG) as cluster:
         ctl = Ctl(cluster.pd_address)
-        wait_for("the reminder", lambda: is_reminded(ctl))
-        assert status(ctl) == status(ctl, "hold") == ("upgraded", 2, "0.3.0")
-        wait_for("the end of the reminder", lambda: not is_reminded(ctl))
-        assert formats(root) == {2}
-        assert ctl("stores").count("to 0.3.0") == 3
-        assert {store["can_go_back_to"] for store in console_stores(cluster)} == {"0.3.0"}
-
-        assert status(ctl, "finalize") == status(ctl, "hold") == ("finalized", 3, None)
+        assert status(ctl) == status(ctl, "finalize") == status(ctl, "hold") == ("finalized", 3, None)
         assert formats(root) == {4}
         assert {store["can_go_back_to"] for store in ctl.json("stores") + console_stores(cluster)} == {None}
         old = metapb.Store(id=10**6, address="127.0.0.1:0", version="8.5.0", git_hash="basalt-0.3.0", deploy_path="/d")
@@ -59,16 +49,42 @@ def test_an_upgrade_can_be_undone_until_it_is_finalized(folder, start):
         assert "upgrade this node" in answer.header.error.message
 
 
-def test_a_hold_keeps_the_first_level_and_an_old_store_blocks_the_finalization(folder, start):
+def test_stopped_old_stores_are_upgraded_one_by_one(folder, start):
     root = folder / "hold"
     unpack(root, "0f390f4-v1.tar.xz")
     with start("hold", nodes=2, cores=2, config=CONFIG) as cluster, ExitStack() as stack:
         ctl = Ctl(cluster.pd_address)
         assert "(<=0.2.0)" in ctl.error("upgrade", "finalize")
-        assert status(ctl, "hold") == ("upgrading", 1, "0.2.0")
+        assert (status(ctl), formats(root)) == (("finalizing", 3, None), {1, 4})
         start_node(stack, root, root / "data/node-3", cluster.pd_address, CONFIG, cores=2).ready()
-        assert (status(ctl), formats(root)) == (("upgraded", 1, "0.2.0"), {1})
-        assert (status(ctl, "finalize"), formats(root)) == (("finalized", 3, None), {4})
+        assert (status(ctl), formats(root)) == (("finalized", 3, None), {4})
+
+
+def test_a_node_does_not_start_beside_a_running_store_of_an_old_release(tmp_path):
+    unpack(tmp_path, "76bcde4-v1.tar.xz")
+    directory = tmp_path / "data/node-1"
+
+    def files():
+        return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file() and path.stat().st_size}
+
+    with ExitStack() as stack:
+        pd = start_pd(stack, tmp_path / "data").ready()
+        cluster = stack.enter_context(closing(Cluster({"pd": pd["address"], "pd_pid": pd["pid"], "nodes": []})))
+        # Like an old store, this server responds to any call.
+        server = grpc.server(stack.enter_context(ThreadPoolExecutor(1)))
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        server.start()
+        stack.callback(server.stop, None)
+        old = metapb.Store(id=10**6, address=address, version="8.5.0", git_hash="basalt-0.3.0", deploy_path="/d")
+        assert not cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=old)).header.error.type
+
+        before = files()
+        with pytest.raises(RuntimeError, match=f"store 1000000 at {address} runs release 0.3.0"):
+            start_node(stack, tmp_path, directory, cluster.pd_address, CONFIG, cores=2).ready()
+        assert files() == before
+        server.stop(None).wait()
+        start_node(stack, tmp_path, directory, cluster.pd_address, CONFIG, cores=2).ready()
+        assert json.loads((directory / "node.json").read_text())["level"] == 3
 
 
 @pytest.mark.parametrize(

@@ -72,6 +72,6 @@ def test_a_foreign_link_opens_a_page_but_starts_no_work(port):
     assert send(address, path, LINK)[0] == 200
     assert send(address, path, LINK | {"Sec-Fetch-Dest": "iframe"})[0] == 403
     assert send(address, path, LINK | {"Sec-Fetch-Mode": "no-cors"})[0] == 403
-    for work in "/debug/pprof/profile", "/consistency?region=2":
+    for work in "/debug/pprof/profile", "/region?region=2":
         for headers in LINK, BROWSER | {"Referer": "http://page.example/"}:
             assert send(address, work, headers)[0] == 403

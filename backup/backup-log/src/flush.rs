@@ -37,11 +37,9 @@ impl Flush {
     }
 
     /// Returns the contents of the metadata file `path`.
-    ///
-    /// Until the cluster `is_upgraded`, each range delete is also a gap, so that older readers may skip it.
-    pub fn into_metadata(mut self, path: &str, store: u64, resolved_ts: u64, is_upgraded: bool) -> Bytes {
+    pub fn into_metadata(mut self, path: &str, store: u64, resolved_ts: u64) -> Bytes {
         let ((min_ts, max_ts), file_groups) = (self.period(), std::mem::take(&mut self.file_groups));
-        let format = if is_upgraded && !self.range_deletes.is_empty() { FORMAT_WITH_DELETES } else { FORMAT };
+        let format = if self.range_deletes.is_empty() { FORMAT } else { FORMAT_WITH_DELETES };
         let metadata = Metadata {
             store_id: store as i64,
             resolved_ts,

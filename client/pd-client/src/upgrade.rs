@@ -19,9 +19,8 @@ pub struct UpgradeDecision {
 }
 
 impl Default for UpgradeDecision {
-    /// Nodes of release 0.3.0 rise to its level without a decision, so later ones do too.
     fn default() -> UpgradeDecision {
-        UpgradeDecision { level: Level::V0_3, is_held: false }
+        UpgradeDecision { level: Level::FLOOR, is_held: false }
     }
 }
 

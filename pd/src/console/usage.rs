@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use proto::metapb::{Store, StoreState};
-use proto::{Level, Release};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -20,7 +19,6 @@ const ROWS_MAX: usize = 100;
 const TOTALS_MAX: usize = 10;
 /// The most connections that a row names.
 const PORTS_MAX: usize = 4;
-const OLD_RELEASE: &str = "its release has no metering";
 
 /// A node's response to `/usage`.
 #[derive(Deserialize)]
@@ -107,9 +105,6 @@ pub(crate) async fn usage(leader_state: &LeaderState) -> Value {
 
 /// Returns a store's report, or why there is none.
 async fn ask(leader_state: &LeaderState, store: &Store) -> Result<Report, String> {
-    if Release::of(store).supported < Level::V0_4 {
-        return Err(OLD_RELEASE.into());
-    }
     if matches!(store_status(leader_state, store), StoreStatus::Disconnected | StoreStatus::Down) {
         return Err("it sends no heartbeats".into());
     }
@@ -118,7 +113,6 @@ async fn ask(leader_state: &LeaderState, store: &Store) -> Result<Report, String
     let response = net::fetch(address, tls, ("GET", "/usage"), &[], TIMEOUT).await.map_err(|error| failed(&error))?;
     let report: Report = match response.status {
         200 => serde_json::from_slice(&response.body).map_err(|error| failed(&error))?,
-        404 => return Err(OLD_RELEASE.into()),
         status => return Err(failed(&format!("status {status}"))),
     };
     if report.store_id == store.id { Ok(report) } else { Err(failed(&format!("that is store {}", report.store_id))) }

@@ -5,11 +5,9 @@
 
 use crate::health::{Finding, MirrorFacts};
 use crate::leader::history::requests::SlowEntry;
-use crate::leader::regions::health::differences;
 use crate::leader::stores::liveness::store_status;
 use crate::leader::{LeaderState, findings};
 use base::redact::{self, Mode};
-use pd_client::Notice;
 use pd_core::schedule::load::{HotPeer, StoreLoad};
 use proto::metapb::{self, StoreState};
 use proto::{ClusterLevels, Level, Release};
@@ -25,14 +23,6 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
     let stores = stores.iter().filter(|store| store.state() != StoreState::Tombstone);
     let mut described = Vec::new();
     crate::slices::visit_all(stores, |store| described.push(describe_store(leader_state, store, level))).await;
-    // A count from before the first region heartbeat would show a new cluster as healthy.
-    let unhealthy = leader_state.regions.health().filter(|health| health.checked > 0).map(|health| {
-        json!({
-            "unavailable": health.unavailable,
-            "under_replicated": health.under_replicated,
-            "leaderless": health.leaderless,
-        })
-    });
     let mirror = leader_state.mirror().and_then(|record| MirrorFacts::of(&record, executor::unix_time().millis()));
     let requests = leader_state.history.requests();
     let mut state = json!({
@@ -43,10 +33,6 @@ pub(crate) async fn state(leader_state: &LeaderState) -> Value {
         "regions": leader_state.regions.tree().len(),
         "mirror": mirror,
         "findings": redacted_findings(leader_state),
-        // A member of release 0.3.0 serves a page that derives its own findings from these three.
-        "unhealthy_regions": unhealthy,
-        "differences": differences(leader_state).iter().map(ToString::to_string).collect::<Value>(),
-        "notices": notices(leader_state),
         "operators": operators(leader_state),
         "points": requests.points,
         "slow_requests": requests.slow.iter().rev().map(describe_slow).collect::<Value>(),
@@ -73,11 +59,6 @@ fn key(bytes: &[u8]) -> String {
 /// Markers would serve no purpose on a page.
 fn message(text: &str) -> String {
     redact::text(if redact::is_enabled() { Mode::On } else { Mode::Off }, text)
-}
-
-fn notices(leader_state: &LeaderState) -> Vec<Notice> {
-    let notices = findings::notices(leader_state).into_iter();
-    notices.map(|notice| Notice { message: message(&notice.message), ..notice }).collect()
 }
 
 fn redacted_findings(leader_state: &LeaderState) -> Vec<Finding> {

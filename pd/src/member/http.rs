@@ -2,7 +2,6 @@
 
 use super::Member;
 use super::group::{MemberInfo, with_scheme};
-use super::older_members::{self, newer_settings};
 use crate::config::{ANNOUNCED_HASH, ANNOUNCED_VERSION};
 use crate::http;
 use diagnostics::profile;
@@ -180,13 +179,7 @@ async fn route(member: &Rc<Member>, request: &HttpRequest, path: &[&str]) -> Htt
                 if is_read {
                     return term.requests.read(Class::Background, work).await.unwrap_or_else(failed);
                 }
-                let before = newer_settings(&term.leader_state.settings());
-                let mut response = term.requests.run(work).await.unwrap_or_else(failed);
-                let after = newer_settings(&term.leader_state.settings());
-                if response.status == 200 && after != before && after != Default::default() {
-                    Box::pin(older_members::warn(member, &mut response)).await;
-                }
-                response
+                term.requests.run(work).await.unwrap_or_else(failed)
             }
             None => no_leader(),
         },

@@ -27,7 +27,6 @@ mod handlers;
 mod http;
 mod join;
 mod metrics;
-mod older_members;
 mod raft_client;
 mod raft_loop;
 mod readiness;

@@ -246,7 +246,7 @@ pub fn route(port: Port, method: &str, path: &str) -> Option<Rule> {
         (Port::Status, "GET", ["config", "overrides"]) => OPERATOR,
         (Port::Status, "POST", ["config"] | ["config", "check"]) => TIDB_CHANGE,
         (Port::Status, "PUT", ["config", "reload"] | ["log-level"]) => TIDB_CHANGE,
-        (Port::Status, "GET", ["consistency" | "survey"]) => ADMIN,
+        (Port::Status, "GET", ["survey"]) => ADMIN,
         (Port::Status, "POST", ["compact"]) => ADMIN_CHANGE,
         (_, "GET", ["debug", "pprof", ..]) | (Port::Pd, "GET", ["pd", "api", "v1", "debug", "pprof", ..]) => ADMIN,
 

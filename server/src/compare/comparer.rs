@@ -32,8 +32,6 @@ pub fn differences_found() -> u64 {
 pub enum CompareError {
     #[error(transparent)]
     Pd(#[from] PdClientError),
-    #[error("store {0} runs a release that cannot compare replicas; upgrade it")]
-    Unsupported(u64),
     #[error("store {0} is unreachable: {1}")]
     Unreachable(u64, String),
     #[error("store {0}: {1}")]
@@ -47,9 +45,7 @@ pub enum CompareError {
 impl CompareError {
     fn store(&self) -> Option<u64> {
         match self {
-            CompareError::Unsupported(store)
-            | CompareError::Unreachable(store, _)
-            | CompareError::Replica(store, _) => Some(*store),
+            CompareError::Unreachable(store, _) | CompareError::Replica(store, _) => Some(*store),
             CompareError::Pd(_) | CompareError::NoLeader | CompareError::Changed => None,
         }
     }
@@ -57,7 +53,6 @@ impl CompareError {
     fn of_call(store: u64, status: Status) -> CompareError {
         match status.code {
             Code::Aborted => CompareError::Replica(store, status.message),
-            Code::Unimplemented => CompareError::Unsupported(store),
             _ => CompareError::Unreachable(store, status.message),
         }
     }
@@ -72,6 +67,28 @@ pub(super) trait Method:
 impl<F> Method for F where
     F: AsyncFnOnce(&ReplicaClient<net::Channel>, CallContext, &ReplicaRequest) -> Result<ReplicaResponse, Status>
 {
+}
+
+/// The result of a comparison.
+#[derive(Debug)]
+pub struct Compared {
+    /// The applied index of the hashed data.
+    pub index: u64,
+    /// The garbage at this safe point is excluded.
+    pub safe_point: u64,
+    /// Each replica that has taken part, and the bytes that it has hashed.
+    pub replicas: Vec<(ReplicaHash, u64)>,
+}
+
+impl Compared {
+    fn hashes(&self) -> Vec<ReplicaHash> {
+        self.replicas.iter().map(|(hash, _)| hash.clone()).collect()
+    }
+
+    /// Returns whether all replicas have the same data.
+    pub fn is_equal(&self) -> bool {
+        self.replicas.array_windows().all(|[(one, _), (next, _)]| one.hash == next.hash)
+    }
 }
 
 /// A client that compares and rebuilds replicas. It is bound to one core.
@@ -92,13 +109,10 @@ impl Comparer {
     ///
     /// The first comparison does not pause the compaction filters, which would otherwise stay paused for most of a
     /// pass. Only an exact second one can report a difference.
-    pub async fn compare(&self, region: &metapb::Region, is_urgent: bool) -> Result<(), CompareError> {
-        let hashes =
+    pub async fn compare(&self, region: &metapb::Region, is_urgent: bool) -> Result<Compared, CompareError> {
+        let first =
             self.run_session(ReplicaRequest { region: Some(region.clone()), is_urgent, ..Default::default() }).await?;
-        if Difference::among(region, hashes).is_some() {
-            Box::pin(self.examine(region, is_urgent)).await?;
-        }
-        Ok(())
+        if first.is_equal() { Ok(first) } else { Box::pin(self.examine(region, is_urgent)).await }
     }
 
     /// Returns the records that overlap `region`.
@@ -106,11 +120,11 @@ impl Comparer {
         Ok(Box::pin(self.pd.differences()).await?.into_iter().filter(|record| record.overlaps(region)).collect())
     }
 
-    /// Compares exactly, and opens or updates the region's record. Returns the stores that have taken part.
+    /// Compares exactly, and opens or updates the region's record.
     ///
     /// An update does without the replicas that fail, since one that is kept may be unable to catch up. But the record of
     /// a split region stays whole until the kept replicas have split too, because one snapshot would erase all parts.
-    pub(super) async fn examine(&self, region: &metapb::Region, is_urgent: bool) -> Result<Vec<u64>, CompareError> {
+    pub(super) async fn examine(&self, region: &metapb::Region, is_urgent: bool) -> Result<Compared, CompareError> {
         // Read first, so that the hashes cannot be older than the records that they change.
         let old = self.records_of(region).await?;
         let order = |region: &metapb::Region| region.region_epoch.map(|epoch| (epoch.version, epoch.conf_ver));
@@ -124,22 +138,22 @@ impl Comparer {
         };
         let mut request =
             ReplicaRequest { region: Some(region.clone()), is_exact: true, is_urgent, ..Default::default() };
-        let hashes = loop {
+        let compared = loop {
             let error = match Box::pin(self.run_session(request.clone())).await {
-                Ok(hashes) => break hashes,
+                Ok(compared) => break compared,
                 Err(error) => error,
             };
             let peers = &mut request.region.get_or_insert_default().peers;
             let failed = error.store().filter(is_optional).filter(|_| peers.len() > 1).ok_or(error)?;
             peers.retain(|peer| peer.store_id != failed);
         };
-        let new = Difference::successors(&old, region, hashes);
+        let new = Difference::successors(&old, region, compared.hashes());
         if let Some(difference) = new.first().filter(|_| old.is_empty() && !is_urgent) {
             DIFFERENCES_FOUND.set(differences_found() + 1);
             tracing::error!(%difference, "replicas differ; see `basalt ctl health`");
         }
         Box::pin(self.record(region, &old, &new)).await?;
-        Ok(request.region().peers.iter().map(|peer| peer.store_id).collect())
+        Ok(compared)
     }
 
     /// Replaces the records `old` with `new`, and tells the nodes of `region`.
@@ -162,7 +176,7 @@ impl Comparer {
     }
 
     /// Hashes the replicas that the request's region lists.
-    async fn run_session(&self, mut request: ReplicaRequest) -> Result<Vec<ReplicaHash>, CompareError> {
+    async fn run_session(&self, mut request: ReplicaRequest) -> Result<Compared, CompareError> {
         request.session = executor::with_rng(base::Prng::next_u64);
         let hashes = match self.pin(&mut request).await {
             Ok(()) => try_join_all(request.region().peers.iter().map(|peer| self.hash(peer.store_id, &request))).await,
@@ -172,7 +186,8 @@ impl Comparer {
         let is_connected = |peer: &&metapb::Peer| self.channels.borrow().contains_key(&peer.store_id);
         let connected = request.region().peers.iter().filter(is_connected);
         join_all(connected.map(|peer| self.call(peer.store_id, ReplicaClient::close, &request))).await;
-        hashes
+        let safe_point = request.removals.map_or(0, |removals| removals.safe_point);
+        Ok(Compared { index: request.index, safe_point, replicas: hashes? })
     }
 
     /// Has all replicas pin their data at one index. Sets that index and their removals in `request`.
@@ -197,12 +212,13 @@ impl Comparer {
         join_all(calls).await.into_iter().collect()
     }
 
-    async fn hash(&self, store: u64, request: &ReplicaRequest) -> Result<ReplicaHash, CompareError> {
+    async fn hash(&self, store: u64, request: &ReplicaRequest) -> Result<(ReplicaHash, u64), CompareError> {
         loop {
-            let ReplicaResponse { hash, keys, pause_ms, .. } = self.call(store, ReplicaClient::hash, request).await?;
+            let ReplicaResponse { hash, keys, bytes, pause_ms, .. } =
+                self.call(store, ReplicaClient::hash, request).await?;
             executor::sleep(Duration::from_millis(pause_ms)).await;
             if let Some(hash) = hash {
-                return Ok(ReplicaHash { store, hash: format!("{hash:016x}"), keys });
+                return Ok((ReplicaHash { store, hash: format!("{hash:016x}"), keys }, bytes));
             }
         }
     }
@@ -227,7 +243,7 @@ impl Comparer {
         let request = ReplicaRequest { cluster_id: self.pd.cluster_id(), store_id, ..request.clone() };
         let response = method(&client, CallContext::with_deadline(executor::now() + timeout), &request).await;
         let response = response.map_err(|status| CompareError::of_call(store_id, status));
-        if let Err(CompareError::Unreachable(..) | CompareError::Unsupported(_)) = response {
+        if let Err(CompareError::Unreachable(..)) = response {
             self.channels.borrow_mut().remove(&store_id);
         }
         response

@@ -12,7 +12,7 @@ mod review;
 pub(crate) mod service;
 pub(crate) mod verdicts;
 
-pub use comparer::{CompareError, Comparer, differences_found};
+pub use comparer::{CompareError, Compared, Comparer, differences_found};
 pub(crate) use patrol::run;
 pub use prefer::PreferError;
 pub use rebuild::{RebuildError, Rebuilt};

@@ -157,10 +157,10 @@ impl Patrol<'_> {
         if region.peers.iter().any(|peer| self.failed_stores.contains_key(&peer.store_id)) {
             return false;
         }
-        let result = Box::pin(self.comparer.compare(region, false)).await;
+        let result = Box::pin(self.comparer.compare(region, false)).await.map(drop);
         match &result {
             Ok(()) => self.coordinator.compare_metrics.regions_total.update(|regions| regions + 1),
-            Err(error @ (CompareError::Unreachable(store, _) | CompareError::Unsupported(store))) => {
+            Err(error @ CompareError::Unreachable(store, _)) => {
                 tracing::info!(%error, "postponed the comparison of a store's regions");
                 self.failed_stores.insert(*store, executor::now() + self.retry_pause());
             }

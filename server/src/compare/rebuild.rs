@@ -180,10 +180,12 @@ impl Comparer {
             executor::sleep(RETRY_PAUSE * (attempt - snapshots)).await;
             let Some((region, _)) = self.pd.region(key.clone()).await? else { continue };
             let examined = Box::pin(self.examine(&region, true)).await;
+            let examined =
+                examined.map(|all| Vec::from_iter(all.replicas.into_iter().map(|(replica, _)| replica.store)));
             let old = self.records_of(&region).await?;
             let (record, compared) = match (&old[..], examined) {
                 ([], Ok(_)) => return Ok((region, Rebuilt { was_replaced, remaining: None })),
-                ([], Err(error @ (CompareError::Unreachable(..) | CompareError::Unsupported(_)))) => {
+                ([], Err(error @ CompareError::Unreachable(..))) => {
                     return Err(RebuildError::Compare(error));
                 }
                 ([record], Ok(compared)) => (record, compared),

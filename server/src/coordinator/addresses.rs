@@ -61,7 +61,7 @@ impl StoreAddresses {
         if is_old && store.state() != metapb::StoreState::Tombstone {
             let is_first = self.old.borrow_mut().insert(id, (store.clone(), executor::now())).is_none();
             if is_first && self.is_excluded(id) {
-                tracing::error!(
+                tracing::warn!(
                     store = store.id,
                     release = Release::of(&store).name,
                     "a store of an old release cannot read this node's data, and gets none; upgrade it"

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pd_client::{PdClient, PdClientError};
-use shard::{ApiMode, CoreHost};
+use shard::ApiMode;
 
 use super::clearing::{before, clear};
 use crate::coordinator::Coordinator;
@@ -35,7 +35,7 @@ pub(super) fn is_enabled(node: &Node) -> bool {
 
 /// Periodically advances the safe point to the GC life time ago.
 pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
-    let (Ok(host), Ok(pd)) = (coordinator.host(), coordinator.pd()) else { return };
+    let Ok(pd) = coordinator.pd() else { return };
     loop {
         wait_for_round(&node).await;
         // A standby gets its primary's safe points.
@@ -43,7 +43,7 @@ pub(crate) async fn run(node: Arc<Node>, coordinator: Rc<Coordinator>) {
         if is_owned || !leads_first_region(&coordinator).await {
             continue;
         }
-        if let Err(error) = Box::pin(round(&node, &host, &pd)).await {
+        if let Err(error) = Box::pin(round(&node, &pd)).await {
             tracing::warn!(%error, "failed to advance the GC safe point");
         }
     }
@@ -64,7 +64,7 @@ async fn wait_for_round(node: &Node) {
 
 /// Runs one round. A scope is the cluster or a keyspace with its own safe point. Each scope advances independently, and
 /// a failure in one does not stop the others.
-async fn round(node: &Node, host: &CoreHost, pd: &PdClient) -> Result<(), PdClientError> {
+async fn round(node: &Node, pd: &PdClient) -> Result<(), PdClientError> {
     let life_time = facts::gc_life_time(node, pd).await?;
     if life_time.is_zero() || pd.has_tidb().await? {
         return Ok(());
@@ -92,11 +92,6 @@ async fn round(node: &Node, host: &CoreHost, pd: &PdClient) -> Result<(), PdClie
     // Wait until clients have seen the new txn safe point.
     executor::sleep(CLIENT_CACHE_TTL.min(life_time / 10)).await;
     let cleared = Box::pin(clear(node, pd, &targets)).await?.cleared;
-    if !host.node.resources.version_gate.may_send(proto::Level::V0_4) {
-        // An older node would collect a held keyspace up to the cluster's safe point.
-        let held = cleared.keyspaces.iter().filter(|(id, _)| !targets.keyspaces.contains_key(id));
-        targets.cluster = held.map(|(_, ts)| *ts).fold(targets.cluster, u64::min);
-    }
     for (keyspace, target) in targets.iter() {
         let safe_point = target.min(cleared.of(keyspace));
         if safe_point > safe_points.of(keyspace) {

@@ -213,8 +213,7 @@ impl Advancer<'_> {
             client.get_last_flush_ts_of_region(CallContext::default(), &Default::default()).await?;
             Ok(())
         };
-        self.run.host.node.resources.version_gate.may_send(proto::Level::V0_4)
-            && executor::now().since(self.started) > GapSwitch::LEASE + LEASE_MARGIN
+        executor::now().since(self.started) > GapSwitch::LEASE + LEASE_MARGIN
             && !matches!(executor::timeout(LEASE_MARGIN, Box::pin(ask())).await, Ok(Ok(())))
     }
 }

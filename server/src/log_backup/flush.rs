@@ -156,13 +156,10 @@ impl Flusher<'_> {
         }
         let flush = Flush { file_groups: groups, range_deletes, earlier_max_ts: Some(self.highest), crcs };
         self.highest = self.highest.max(flush.period().1);
-        let is_upgraded = run.host.node.resources.version_gate.may_send(proto::Level::V0_4);
         let (path, pending, attempts) =
             (self.metadata_path(&flush).await, RefCell::new(pending), std::cell::Cell::new(0));
-        let (metadata, path) = executor::blocking(Class::Background, move || {
-            (flush.into_metadata(&path, store, resolved_ts, is_upgraded), path)
-        })
-        .await;
+        let (metadata, path) =
+            executor::blocking(Class::Background, move || (flush.into_metadata(&path, store, resolved_ts), path)).await;
         let upload = async || {
             add(&attempts, 1);
             let storage = run.checked_storage().await?;

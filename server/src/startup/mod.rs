@@ -18,7 +18,7 @@ use executor::net::TcpListener;
 use executor::{Class, MailboxReceiver, Task};
 use futures_util::FutureExt as _;
 use pd_client::{PdClient, PdClientError, StoreStart};
-use proto::{Release, metapb};
+use proto::{Level, Release, metapb};
 use shard::{
     Claim, CoreHost, CoreMessage, NodeShared, RegionMap, Route, Tombstone, Tombstones, core_of, merge_tombstones,
 };
@@ -71,20 +71,7 @@ async fn serve(
     drained: &mut BTreeSet<CoreId>,
 ) -> Result<(), NodeError> {
     let data_dir = &node.config.data_dir;
-    let io = |what: &str| {
-        let what = format!("failed to {what} the data directory {}", data_dir.display());
-        move |source| NodeError::Io { what, source }
-    };
-    executor::fs::create_dir_all(data_dir).await.map_err(io("create"))?;
-    // Two processes sharing a data directory would be two stores with the same id.
-    let lock = executor::fs::lock_dir(data_dir).await.map_err(|error| lock_error(data_dir, error))?;
-    // The cores write to their shards after this function has returned, so only the end of the process may release the
-    // lock. A simulated node has no process of its own, and one that inherits is followed by another in the same process.
-    let _lock = DropGuard::new(lock, |lock| {
-        if executor::io_kind() != executor::IoKind::Sim && node.inheritance().is_none() {
-            std::mem::forget(lock);
-        }
-    });
+    let _lock = lock_data_dir(node).await?;
     crate::encryption::load_keys(data_dir, node.config.encryption()).await?;
     let mut logs = Box::pin(Logs::find_for_start(&node.config)).await?;
     crate::drain::resume_removal(node).await?;
@@ -97,36 +84,13 @@ async fn serve(
     };
     let (listener, bound) = listen(node.config.listen, "gRPC port").await?;
     let (status_listener, status_bound) = listen(node.config.status_listen, "status port").await?;
-    let advertised = retry_while_pd_is_down(async || advertise::addresses(&node.config, bound, status_bound).await);
-    let (address, status_address) = futures_util::select_biased! {
-        addresses = advertised.fuse() => addresses?,
-        () = executor::shutdown_signal().fuse() => return Ok(()),
-    };
-    let verdicts = futures_util::select_biased! {
-        loaded = retry_while_pd_is_down(async || crate::compare::verdicts::load(&coordinator).await).fuse() => loaded?,
-        () = executor::shutdown_signal().fuse() => return Ok(()),
-    };
-    let label = |(key, value): &(String, String)| metapb::StoreLabel { key: key.clone(), value: value.clone() };
-    let mut store = metapb::Store {
-        id: ident.store_id,
-        address: address.clone(),
-        status_address: status_address.clone(),
-        version: ANNOUNCED_VERSION.into(),
-        git_hash: Release::git_hash(ident.level()),
-        start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
-        deploy_path: node.config.data_dir.display().to_string(),
-        labels: node.config.labels.iter().map(label).collect(),
-        ..Default::default()
-    };
-    if node.config.shard.poses_as_old_release {
-        // Without a path PD admits the store at any time, as an upstream PD would.
-        (store.git_hash, store.deploy_path) = Default::default();
-    }
-    if node.config.shard.poses_as_tikv {
-        (store.git_hash, store.deploy_path) = ("0".repeat(40), String::new());
-    }
+    let advertise = async || advertise::addresses(&node.config, bound, status_bound).await;
+    let Some((address, status_address)) = until_shutdown(advertise).await? else { return Ok(()) };
+    let load_verdicts = async || crate::compare::verdicts::load(&coordinator).await;
+    let Some(verdicts) = until_shutdown(load_verdicts).await? else { return Ok(()) };
+    let store = describe_store(node, &ident, address.clone(), status_address.clone());
     let is_new_cluster = Cell::new(false);
-    let registered = retry_while_pd_is_down(async || {
+    let registered = until_shutdown(async || {
         bootstrap::bootstrap(&coordinator, &store, &node.config, &is_new_cluster).await?;
         compatibility::check(&node.config, &coordinator.pd()?, Some(store.id)).await?;
         Box::pin(facts::register(node, &coordinator.pd()?, &store)).await?;
@@ -135,10 +99,7 @@ async fn serve(
         // The node must know the removed stores before it accepts their connections.
         addresses::fetch_all(&coordinator).await
     });
-    let stores = futures_util::select_biased! {
-        result = registered.fuse() => result?,
-        () = executor::shutdown_signal().fuse() => return Ok(()),
-    };
+    let Some(stores) = registered.await? else { return Ok(()) };
     let mut upgrader = Upgrader::new(node.clone(), coordinator.clone(), ident.level(), start, is_new_cluster.get());
     upgrader.raise_if_due(&stores).await;
     let (host, pd) = (coordinator.host()?, coordinator.pd()?);
@@ -198,6 +159,49 @@ async fn serve(
     Ok(())
 }
 
+/// Creates and locks the data directory. Two processes that shared it would be two stores with the same id.
+async fn lock_data_dir(node: &Node) -> Result<impl Drop, NodeError> {
+    let data_dir = &node.config.data_dir;
+    let what = format!("failed to create the data directory {}", data_dir.display());
+    executor::fs::create_dir_all(data_dir).await.map_err(|source| NodeError::Io { what, source })?;
+    let lock = executor::fs::lock_dir(data_dir).await.map_err(|error| lock_error(data_dir, error))?;
+    // The cores write to their shards after `serve` has returned, so only the end of the process may release the lock.
+    // A simulated node has no process of its own, and one that inherits is followed by another in the same process.
+    Ok(DropGuard::new(lock, |lock| {
+        if executor::io_kind() != executor::IoKind::Sim && node.inheritance().is_none() {
+            std::mem::forget(lock);
+        }
+    }))
+}
+
+/// Returns what the node registers with PD.
+fn describe_store(node: &Node, ident: &NodeIdent, address: String, status_address: String) -> metapb::Store {
+    let label = |(key, value): &(String, String)| metapb::StoreLabel { key: key.clone(), value: value.clone() };
+    let mut store = metapb::Store {
+        id: ident.store_id,
+        address,
+        status_address,
+        version: ANNOUNCED_VERSION.into(),
+        git_hash: Release::git_hash(ident.level()),
+        start_timestamp: i64::try_from(ident.start_timestamp).unwrap_or(0),
+        deploy_path: node.config.data_dir.display().to_string(),
+        labels: node.config.labels.iter().map(label).collect(),
+        ..Default::default()
+    };
+    if node.config.shard.testing.poses_as_tikv {
+        (store.git_hash, store.deploy_path) = ("0".repeat(40), String::new());
+    }
+    store
+}
+
+/// Runs a step of the start-up until PD is reachable. Returns `None` if the node is told to stop meanwhile.
+async fn until_shutdown<T>(attempt: impl AsyncFn() -> Result<T, NodeError>) -> Result<Option<T>, NodeError> {
+    futures_util::select_biased! {
+        result = retry_while_pd_is_down(attempt).fuse() => result.map(Some),
+        () = executor::shutdown_signal().fuse() => Ok(None),
+    }
+}
+
 #[track_caller]
 fn spawn_background(task: impl Future<Output = ()> + 'static) -> Task<()> {
     executor::spawn_local(Class::Background, task)
@@ -215,7 +219,12 @@ async fn start(
         pd = retry_while_pd_is_down(async || connect(&node.config).await).fuse() => pd?,
         never = pd_probe::report_endpoints(&node.config).fuse() => match never {},
     };
-    if NodeIdent::load(&node.config.data_dir).await?.is_none() {
+    let level = NodeIdent::load(&node.config.data_dir).await?.map(|ident| ident.level());
+    if level.is_none_or(|level| level < Level::FLOOR) {
+        let check = async || Box::pin(compatibility::check_no_old_store_runs(&node.config, &pd)).await;
+        retry_while_pd_is_down(check).await?;
+    }
+    if level.is_none() {
         // A refusal at this point leaves the directory free for another cluster.
         retry_while_pd_is_down(async || compatibility::check(&node.config, &pd, None).await).await?;
     }

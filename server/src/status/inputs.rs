@@ -7,7 +7,6 @@ use net::input::{Input, Param, Shape};
 pub(super) fn admit(request: &mut HttpRequest) -> Result<Vec<String>, String> {
     let input = match (request.method.as_str(), request.path.as_str()) {
         ("GET", "/metrics" | "/status" | "/survey" | "/usage" | "/engine_type") => Input::NONE,
-        ("GET", "/consistency") => Input::query(&[("region", Param::Unsigned), ("safe_point", Param::Unsigned)]),
         ("GET", "/region") => Input::query(&[("region", Param::Unsigned)]),
         // TiKV's switches for the details that these two responses always have.
         ("GET", "/ready") => Input::query(&[("verbose", Param::Switch)]),

@@ -122,7 +122,6 @@ async fn route(status: &Status, request: HttpRequest) -> HttpResponse {
     }
     match request.path.as_str() {
         "/metrics" => HttpResponse::text(200, status.metrics().await),
-        "/consistency" => status.compute_hash(&request.query).await,
         "/region" => status.region(&request.query).await,
         "/status" => HttpResponse::json(200, to_json(&status.report().await)),
         "/survey" => HttpResponse::json(200, to_json(&status.survey().await)),
@@ -130,10 +129,7 @@ async fn route(status: &Status, request: HttpRequest) -> HttpResponse {
         "/ready" => status.ready(),
         "/engine_type" => HttpResponse::text(200, "raft-kv"),
         "/" => HttpResponse::html(page(&status.report().await)),
-        _ => HttpResponse::text(
-            404,
-            "unknown path; try /, /metrics, /status, /ready, /config, /region?region=ID or /consistency?region=ID\n",
-        ),
+        _ => HttpResponse::text(404, "unknown path; try /, /metrics, /status, /ready, /config or /region?region=ID\n"),
     }
 }
 
@@ -183,20 +179,6 @@ impl Status {
             encryption: crate::encryption::report(&self.node, &self.host),
             shards,
             drain_failures: drain_failures(&self.coordinator),
-        }
-    }
-
-    /// Handles `/consistency?region=ID`: makes all replicas of a locally led region compute a hash, and returns its log
-    /// index. With `safe_point=TS`, the hash excludes garbage at that safe point, in which replicas may differ.
-    async fn compute_hash(&self, query: &str) -> HttpResponse {
-        let Some(region) = query_region(query) else { return missing_region() };
-        let (sender, response) = reply();
-        let safe_point = Query::parse(query).unsigned("safe_point").unwrap_or(0);
-        let control = ShardMessage::ComputeHash { region, safe_point, reply: sender };
-        self.host.control(self.host.route(region), control);
-        match response.wait().await.unwrap_or_else(|| Err(shard::TaskError::Refused("the node is shutting down"))) {
-            Ok(index) => HttpResponse::json(200, format!("{{\"region\": {region}, \"index\": {index}}}")),
-            Err(reason) => HttpResponse::text(409, format!("{reason}\n")),
         }
     }
 

@@ -6,7 +6,7 @@ use raftstore::command;
 use raftstore::membership::to_conf_change;
 
 use crate::import::wait_for_import;
-use crate::peer::{Proposal, epoch_not_match, header, keeps_quorum};
+use crate::peer::{Proposal, epoch_not_match, header};
 use crate::state::{Shard, keep_awake};
 use crate::types::RegionError;
 
@@ -42,13 +42,13 @@ pub(crate) async fn change_peers(
             tracing::info!(%region, %error, "refused an invalid conf change");
             RegionError::StaleCommand
         })?;
-        if !stays_voter(&next, peer.meta.peer.id) || !keeps_quorum(peer, &next, |_| true) {
+        if !stays_voter(&next, peer.meta.peer.id) || !peer.replicas(executor::now()).keeps_quorum(&next, |_| true) {
             // A leader must transfer its leadership first. A voter without the log can neither acknowledge nor
             // vote, and if its vote were needed, no leader could ever send it a snapshot.
             tracing::info!(%region, "refused a conf change that would leave no leader or no healthy quorum");
             return Err(RegionError::StaleCommand);
         }
-        if !peer.allows_peers(&shard.ctx, &next) {
+        if !peer.replicas(executor::now()).allows_peers(&shard.ctx, &next) {
             tracing::info!(%region, "refused a conf change, because the replicas differ; see `basalt ctl health`");
             return Err(RegionError::StaleCommand);
         }

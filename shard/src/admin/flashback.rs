@@ -36,7 +36,7 @@ pub async fn prepare_flashback(shard: &Shard, context: &Context, start_ts: TimeS
     let data = {
         let peers = shard.peers.borrow();
         let peer = flashback_peer(shard, &peers, context)?;
-        if peer.is_in_flashback(start_ts) {
+        if peer.meta.is_in_flashback(start_ts) {
             return Ok(());
         }
         if peer.proposals.last_flashback_ts >= start_ts.0 {
@@ -58,7 +58,7 @@ pub async fn finish_flashback(shard: &Shard, context: &Context, start_ts: TimeSt
     let data = {
         let peers = shard.peers.borrow();
         let peer = flashback_peer(shard, &peers, context)?;
-        if !peer.is_in_flashback(start_ts) {
+        if !peer.meta.is_in_flashback(start_ts) {
             return Ok(());
         }
         let request = AdminRequest {
@@ -90,7 +90,7 @@ pub async fn write_flashback(
         let data = {
             let peers = shard.peers.borrow();
             let peer = flashback_peer(shard, &peers, context)?;
-            if !peer.is_in_flashback(start_ts) {
+            if !peer.meta.is_in_flashback(start_ts) {
                 return Err(flashback_error(&peer.meta.region));
             }
             shard.full_stores.check(&shard.ctx, &peer.meta.region, context)?;

@@ -136,7 +136,8 @@ pub(super) async fn freeze(
 }
 
 fn followers_have(shard: &Shard, peer: &PeerState, index: u64) -> bool {
-    peer.followers_have(index) || shard.ctx.config.is_injected(InjectedBug::MergeWithoutCatchUp)
+    peer.replicas(executor::now()).followers_have(index)
+        || shard.ctx.config.is_injected(InjectedBug::MergeWithoutCatchUp)
 }
 
 /// Waits until no follower lags far behind.
@@ -185,8 +186,8 @@ fn check_merge_source<'a>(
     if [&*peer.meta.region, target].into_iter().any(|region| shard.ctx.verdicts.borrow().covers(region)) {
         return Err(busy("the replicas differ"));
     }
-    let is_intact = !peer.is_under_repair()
-        && peer.meta.region.peers.iter().all(|other| peer.health_of(other.id) == Health::Intact);
+    let is_intact = !peer.repair.is_under_repair()
+        && peer.meta.region.peers.iter().all(|other| peer.repair.health_of(other.id) == Health::Intact);
     if !is_intact && !shard.ctx.config.is_injected(InjectedBug::MergeWaitsForCorruptSource) {
         return Err(busy("a replica awaits a repair"));
     }

@@ -33,16 +33,16 @@ const CORRUPT_MIGRATION_PAUSE: Duration = Duration::from_secs(10);
 /// Returns whether the merge that `source` has prepared should be aborted.
 pub(super) fn is_stuck(shard: &Shard, source: &PeerState) -> bool {
     let is_overdue = |since| executor::now().since(since) > shard.ctx.config.merge_timeout;
-    if source.is_under_repair() {
+    if source.repair.is_under_repair() {
         base::rare::reached("corrupt merge source");
     }
-    source.is_under_repair() || source.merging.prepared_at.is_some_and(is_overdue)
+    source.repair.is_under_repair() || source.merging.prepared_at.is_some_and(is_overdue)
 }
 
 /// Asks for a fence if the source `is_stuck` or `target` awaits a repair: a merge could join the last intact replica of
 /// one region to a corrupt one of the other. `target` has the epoch that the merge names. Returns whether one is due.
 pub(super) fn request_fence(shard: &Shard, target: &mut PeerState, is_stuck: bool) -> bool {
-    let is_wanted = is_stuck || (target.is_under_repair() && target.meta.region.peers.len() > 1);
+    let is_wanted = is_stuck || (target.repair.is_under_repair() && target.meta.region.peers.len() > 1);
     let is_committed = !target.merging.parked.is_empty();
     // A flashback admits CommitMerge but no fence, and its client finishes it only once the source serves again.
     let is_possible = !is_committed && !target.meta.region.is_in_flashback;
@@ -52,9 +52,17 @@ pub(super) fn request_fence(shard: &Shard, target: &mut PeerState, is_stuck: boo
     if target.is_leader() {
         shard.inbox.push(MergeInput::Fence { target: target.meta.region_id(), epoch: epoch_of(&target.meta.region) });
     } else if let Some(leader) = target.leader_peer()
-        && target.take_fence_request(&shard.ctx)
+        && target.merging.fence_requests.take(
+            &shard.ctx,
+            (epoch_of(&target.meta.region), target.raft.term()),
+            executor::now(),
+        )
     {
-        target.send_extra(&shard.ctx, leader, ExtraMessageType::MsgWantRollbackMerge, false);
+        target.hibernator(&shard.ctx, executor::now()).send_extra(
+            leader,
+            ExtraMessageType::MsgWantRollbackMerge,
+            false,
+        );
     }
     true
 }
@@ -127,7 +135,7 @@ fn review_source(shard: &Shard, source: RegionId) -> Result<SourceReview, Region
     let (now, mut peers) = (executor::now(), shard.peers.borrow_mut());
     let peer = peers.get_mut(&source).ok_or(RegionError::RegionNotFound(source))?;
     let may_migrate = now >= peer.repair.next_migration;
-    if may_migrate && peer.is_under_repair() && peer.phase == Phase::Serving {
+    if may_migrate && peer.repair.is_under_repair() && peer.phase == Phase::Serving {
         peer.repair.next_migration = now + CORRUPT_MIGRATION_PAUSE;
     }
     Ok(SourceReview { state: peer.meta.merge.as_deref().cloned(), is_stuck: is_stuck(shard, peer), may_migrate })

@@ -79,11 +79,11 @@ pub fn merge_source_destroyed(shard: &Shard, target: RegionId, source: RegionId,
     state.merging.is_stranded = true;
     state.merging.next_snapshot_request = now + SNAPSHOT_REQUEST_INTERVAL;
     if !state.is_leader() {
-        let donor = state.donors(&shard.ctx).first().copied().or(state.role.leader);
+        let donor = state.replicas(executor::now()).donors(&shard.ctx).first().copied().or(state.role.leader);
         if let Some((store, message)) = donor.and_then(|donor| state.snapshot_request_to(donor)) {
             shard.ctx.transport.send_raft(store, message);
         }
-    } else if let Some(transferee) = state.transferee() {
+    } else if let Some(transferee) = state.replicas(executor::now()).transferee() {
         shard.inbox.push(PeerInput::TransferLeader { region: target, to: transferee });
     }
 }
@@ -127,7 +127,7 @@ fn stop_source(shard: &Shard, source: RegionId, target: RegionId, commit: u64, r
         return false;
     }
     peer.phase = Phase::Stopped;
-    peer.refuse_writes(&RegionError::Merging(source));
+    peer.proposals.refuse_writes(&RegionError::Merging(source));
     peer.fail_waiters(&RegionError::Undetermined);
     true
 }

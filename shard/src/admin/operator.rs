@@ -142,7 +142,7 @@ fn best_transferee(shard: &Shard, region: RegionId, candidates: &[PeerId]) -> Op
     candidates
         .iter()
         .rev()
-        .filter(|to| peer.can_transfer_to(&shard.ctx, **to) && !lacks_pd(**to))
+        .filter(|to| peer.replicas(executor::now()).can_transfer_to(&shard.ctx, **to) && !lacks_pd(**to))
         .max_by_key(|to| matched(to))
         .copied()
 }

@@ -97,12 +97,12 @@ pub(crate) fn step_measured(
         }
     };
     add(&shard.ctx.metrics.measured_bytes_total, measured.read_bytes);
-    let reported = peer.reported_bytes(&shard.ctx);
+    let reported = peer.meta.reported_bytes(&shard.ctx);
     peer.activity.checks.record_scan(before.stats.measured_bytes, &measured);
     peer.meta.record_scan(&measured, before);
     if peer.is_leader() && !measured.split_keys.is_empty() {
         shard.ctx.emit(ShardEvent::SplitDue { region: (*peer.meta.region).clone(), keys: measured.split_keys });
-    } else if peer.is_leader() && peer.reported_bytes(&shard.ctx) != reported {
+    } else if peer.is_leader() && peer.meta.reported_bytes(&shard.ctx) != reported {
         peer.report(&shard.ctx);
     }
     drop(peers);

@@ -93,7 +93,7 @@ pub async fn propose_split(
         }
         shard.check_writable(peer)?;
         // A lagging replica could get a snapshot of the readable part, which would erase its copy of the other part.
-        if peer.depends_on_other_copies() {
+        if peer.replicas(executor::now()).depends_on_other_copies() {
             return Err(busy("the leader awaits a repair"));
         }
         let epoch = region.region_epoch.unwrap_or_default();

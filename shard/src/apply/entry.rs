@@ -37,15 +37,8 @@ pub(crate) enum Outcome {
     Flashback(metapb::Region),
     /// A split, with all resulting regions in key order, including the parent.
     Split(Vec<metapb::Region>),
-    /// ComputeHash: every replica hashes its data at this index.
-    Hash {
-        /// Versions that are garbage at this safe point are excluded.
-        safe_point: u64,
-        /// Raw values that expire before this Unix time, in seconds, are excluded.
-        expiry: u64,
-        /// If set, the entry is the barrier of this comparison session, and starts no hash.
-        session: Option<u64>,
-    },
+    /// ComputeHash: every replica pins its data at this index for a comparison.
+    Hash { session: Option<u64> },
     /// A conf change.
     ConfChange {
         /// The change to pass to Raft.
@@ -240,9 +233,9 @@ fn apply_admin(meta: &PeerMeta, admin: Admin) -> Applied {
     }
     if admin.request.cmd_type() == proto::raft_cmdpb::AdminCmdType::ComputeHash {
         let request = admin.request.compute_hash.unwrap_or_default();
-        let mut numbers = request.context.as_chunks().0.iter().copied().map(u64::from_be_bytes);
-        let (safe_point, expiry, session) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0), numbers.next());
-        return Applied::without_writes(Outcome::Hash { safe_point, expiry, session });
+        // The context has three numbers, of which the last names a comparison. Entries of older releases may have two.
+        let session = request.context.as_chunks().0.get(2).copied().map(u64::from_be_bytes);
+        return Applied::without_writes(Outcome::Hash { session });
     }
     if let (Some(changes), Some(change)) = (peer_changes(&admin.request), admin.conf_change) {
         let next = raftstore::membership::change_peers(&meta.region, &changes);

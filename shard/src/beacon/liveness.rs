@@ -174,13 +174,13 @@ impl Liveness {
     }
 
     /// Records a tick of a shard of `store`, and runs a round if one is due. `skipped_ticks` is the number that its
-    /// awake peers skip, or `None` if it has no replicated region. Without `clocks`, no promises are renewed.
+    /// awake peers skip, or `None` if it has no replicated region.
     pub(crate) fn tick(
         &self,
         (store, shard): (StoreId, ShardId),
         skipped_ticks: Option<u32>,
         config: &ShardConfig,
-        (now, clocks): (Instant, Option<Clocks>),
+        (now, clocks): (Instant, Clocks),
     ) -> LivenessTick {
         let mut state = self.lock();
         let local = state.shard(shard);
@@ -188,7 +188,7 @@ impl Liveness {
         local.epoch = local.epoch.wrapping_add(u32::from(was_hung)).max(1);
         local.missed_rounds = skipped_ticks.map(|_| 0);
         local.skipped_ticks = skipped_ticks.unwrap_or(0);
-        let time = clocks.map(|clocks| self.time.lease_time(clocks));
+        let time = self.time.lease_time(clocks);
         let is_due = now >= state.next_round && !state.links.stores.is_empty();
         let beacons = if is_due { state.run_round(config, now, time) } else { Vec::new() };
         let links = state.published.clone();
@@ -279,7 +279,7 @@ impl State {
     }
 
     /// Counts a round of silence for all shards, publishes the links, and returns the beacons.
-    fn run_round(&mut self, config: &ShardConfig, now: Instant, time: Option<LeaseTime>) -> Vec<(StoreId, Beacon)> {
+    fn run_round(&mut self, config: &ShardConfig, now: Instant, time: LeaseTime) -> Vec<(StoreId, Beacon)> {
         // A little less than a tick, so that a shard whose ticks jitter runs every round.
         self.next_round = now + config.tick * 9 / 10;
         if self.incarnation == 0 {
@@ -292,7 +292,7 @@ impl State {
         let epochs: Vec<u32> = self.shards.iter_mut().map(count_round).collect();
         let skipped_ticks = self.shards.iter().map(|shard| shard.skipped_ticks).max().unwrap_or(0);
         let runs = |shard: &LocalShard| shard.missed_rounds.is_some_and(|missed| missed <= RENEWING_ROUNDS);
-        let renewal = time.map(|time| Renewal::new(time, self.shards.iter().map(runs).collect()));
+        let renewal = Renewal::new(time, self.shards.iter().map(runs).collect());
         self.compare_log_latency();
         let mut beacons = Vec::new();
         for (store, link) in &mut self.links.stores {
@@ -316,7 +316,7 @@ impl State {
                     membership_changes: link.membership_changes,
                     log_latency_micros: self.links.log_latency.map(|latency| latency.as_micros() as u64),
                     lacks_pd: Some(self.cores_without_pd > 0),
-                    promises: renewal.clone().filter(|_| is_heard).map(|renewal| link.promises.update(renewal)),
+                    promises: is_heard.then(|| link.promises.update(renewal.clone())),
                 };
                 beacons.push((*store, beacon));
             }

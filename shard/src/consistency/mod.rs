@@ -5,9 +5,6 @@
 //!               └▶ Barrier on the leader ─▶ Open on all ┘
 //! ```
 
-pub(crate) mod check;
 pub(crate) mod inspect;
 pub mod session;
 pub mod verdicts;
-
-pub use check::{compute_hash, start_check};

@@ -10,18 +10,18 @@
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use base::{RegionId, TokenBucket};
+use base::{KeySet, RegionId, TokenBucket};
 use executor::Class;
 use proto::basalt::{Removals, ReplicaRequest, ReplicaResponse};
 use proto::kvrpcpb::KeyRange;
+use proto::raft_cmdpb::{AdminCmdType, AdminRequest, ComputeHashRequest};
 
-use crate::consistency::check::propose_compute_hash;
 use crate::peer::comparison::CompareSession;
 use crate::peer::data_hash::{DataHasher, Exclusions};
-use crate::peer::{PeerState, Phase};
+use crate::peer::{PeerState, Phase, Proposal, header};
 use crate::shared::DiskUsage;
 use crate::state::Shard;
-use crate::types::{KeyRanges, TaskError, add};
+use crate::types::{RegionError, TaskError, add};
 
 /// A session ends when it is unused for this long, because its caller may have died.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -143,7 +143,7 @@ pub fn close(shard: &Shard, region: RegionId, id: u64) {
     if let Some(peer) = shard.peers.borrow_mut().get_mut(&region) {
         peer.consistency.sessions.retain(|session| session.id != id);
         if !peer.hibernation.is_awake() {
-            peer.release_consistency();
+            peer.consistency.release_if_unused();
         }
     }
 }
@@ -151,8 +151,19 @@ pub fn close(shard: &Shard, region: RegionId, id: u64) {
 /// Serves `Barrier`.
 pub async fn barrier(shard: &Shard, request: &ReplicaRequest) -> Result<ReplicaResponse, TaskError> {
     with_session(shard, request, |_| ())?;
-    let index = propose_compute_hash(shard, RegionId(request.region().id), &[0, 0, request.session]).await;
-    Ok(ReplicaResponse { index: index?, ..Default::default() })
+    let region = RegionId(request.region().id);
+    let data = {
+        let peer = &*shard.peers.find(region)?;
+        if !peer.is_leader() || !peer.role.readable {
+            return Err(RegionError::NotLeader { region, leader: peer.leader_peer() }.into());
+        }
+        shard.check_writable(peer)?;
+        // The session is the third number of the entry's format.
+        let context = [0, 0, request.session].into_iter().flat_map(u64::to_be_bytes).collect();
+        let (cmd_type, compute_hash) = (AdminCmdType::ComputeHash.into(), Some(ComputeHashRequest { context }));
+        raftstore::command::encode_admin(&header(peer), AdminRequest { cmd_type, compute_hash, ..Default::default() })
+    };
+    Ok(ReplicaResponse { index: shard.propose(region, Proposal::Admin(data)).await?.index, ..Default::default() })
 }
 
 /// Serves `Hash`, within the node's `bandwidth`. The caller checks that no further range was destroyed meanwhile.
@@ -163,7 +174,7 @@ pub async fn hash(
 ) -> Result<ReplicaResponse, TaskError> {
     let (safe_point, expiry) = request.removals.as_ref().map_or((0, 0), |all| (all.safe_point, all.expiry));
     let hasher = with_session(shard, request, |session| {
-        let excluded = || Exclusions { safe_point, expiry, orphans: true, ranges: destroyed_keys(request) };
+        let excluded = || Exclusions { safe_point, expiry, ranges: destroyed_keys(request) };
         let new = |snapshot| DataHasher::new(&shard.ctx, snapshot, request.region(), excluded());
         session.snapshot.take().map(new).or(session.hasher.take()).filter(|_| session.index == request.index)
     });
@@ -184,12 +195,12 @@ pub async fn hash(
     if shard.ctx.engine.ttl().is_some_and(|ttl| ttl.is_needed() && ttl.now() > expiry) {
         return Err(TaskError::Refused("hashed values may have expired during the comparison"));
     }
-    let (hash, keys, pause_ms) = (hasher.hash(), hasher.keys, pause.as_millis() as u64);
+    let (hash, keys, bytes, pause_ms) = (hasher.hash(), hasher.keys, hasher.bytes, pause.as_millis() as u64);
     with_session(shard, request, |session| {
         session.expires = executor::now() + IDLE_TIMEOUT + pause;
         session.hasher = hash.is_none().then_some(hasher);
     })?;
-    Ok(ReplicaResponse { hash, keys, pause_ms, ..Default::default() })
+    Ok(ReplicaResponse { hash, keys, bytes, pause_ms, ..Default::default() })
 }
 
 /// Returns whether the hash of `request` excludes all of `ranges` as destroyed.
@@ -198,7 +209,9 @@ pub fn excludes(request: &ReplicaRequest, ranges: &[KeyRange]) -> bool {
     ranges.iter().all(|range| destroyed.covers(&range.start_key, &range.end_key))
 }
 
-fn destroyed_keys(request: &ReplicaRequest) -> KeyRanges {
+fn destroyed_keys(request: &ReplicaRequest) -> KeySet {
     let ranges = request.removals.iter().flat_map(|removals| &removals.destroyed);
-    ranges.map(|range| (range.start_key.clone(), range.end_key.clone())).collect()
+    // A destruction always has an end.
+    let bounded = ranges.filter(|range| !range.end_key.is_empty());
+    bounded.map(|range| (range.start_key.clone(), range.end_key.clone()).into()).collect()
 }

@@ -24,13 +24,17 @@ pub fn adopt(shard: &Shard, verdicts: Arc<Verdicts>) {
 pub(crate) fn tick_verdicts(shard: &Shard, peer: &mut PeerState) {
     peer.apply_verdicts(&shard.ctx);
     if !peer.is_leader()
-        || !peer.must_not_lead()
+        || !peer.consistency.must_not_lead(&peer.meta)
         || peer.is_merging()
         || executor::now() < peer.consistency.next_transfer
     {
         return;
     }
-    if let Some(to) = peer.healthiest_transferee(&shard.ctx).filter(|to| !peer.is_outvoted(to.0)) {
+    if let Some(to) = peer
+        .replicas(executor::now())
+        .healthiest_transferee(&shard.ctx)
+        .filter(|to| !peer.consistency.is_outvoted(to.0))
+    {
         base::rare::reached("outvoted leader");
         peer.consistency.next_transfer = executor::now() + TRANSFER_PAUSE;
         shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });

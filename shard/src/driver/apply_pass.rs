@@ -12,7 +12,9 @@ use base::{Instant, RegionId};
 use engine::EncodedBatch;
 use mvcc::txn::TimeStamp;
 use proto::metapb;
+use proto::raft_serverpb::MergeState;
 use raftlog::LifecycleKind;
+use raftstore::eraftpb::ConfChangeV2;
 use raftstore::{Committed, Input as RaftInput};
 
 use crate::admin::merge_commit::MergeTargets;
@@ -21,7 +23,6 @@ use crate::apply::{
     Outcome, PreparedWrite, apply_conf_change, apply_entry, apply_flashback, apply_merge_state, apply_split,
     apply_unchecked, committed_import, committed_merge, maybe_tampered, removes_self,
 };
-use crate::consistency::check::start_hash;
 use crate::consistency::session::pin;
 use crate::context::{ShardContext, ShardEvent};
 use crate::driver::sst_gate::SstGate;
@@ -47,6 +48,20 @@ struct Inherited {
     was_alone_at_loss: bool,
 }
 
+/// A peer that a split has created.
+struct Child {
+    meta: PeerMeta,
+    is_parent_leader: bool,
+    inherited: Inherited,
+}
+
+/// The entry at which a comparison pins a peer's data.
+struct Barrier {
+    region: RegionId,
+    index: u64,
+    session: u64,
+}
+
 /// One apply pass: a write batch, and the actions that follow its write.
 pub(crate) struct ApplyPass<'a> {
     shard: &'a Rc<Shard>,
@@ -64,14 +79,12 @@ pub(crate) struct ApplyPass<'a> {
     /// The regions whose apply state must be written with `batch`.
     touched: BTreeSet<RegionId>,
     responses: Vec<(Waiter, Result<WriteResponse, RegionError>)>,
-    /// Each child, with whether its parent is the leader, and what it inherits.
-    children: Vec<(PeerMeta, bool, Inherited)>,
+    children: Vec<Child>,
     tapped: Vec<TappedEntry>,
     regions_to_report: Vec<RegionId>,
-    /// Consistency checks to start: region, entry index, safe point, expiry and session.
-    hashes: Vec<(RegionId, u64, u64, u64, Option<u64>)>,
-    /// Applied splits: whether to report each to PD, its local regions, and the approximate bytes.
-    splits: Vec<(bool, Vec<metapb::Region>, u64)>,
+    barriers: Vec<Barrier>,
+    /// A [`ShardEvent::Split`] for each applied split.
+    splits: Vec<ShardEvent>,
 }
 
 impl<'a> ApplyPass<'a> {
@@ -98,7 +111,7 @@ impl<'a> ApplyPass<'a> {
             children: Vec::new(),
             tapped: Vec::new(),
             regions_to_report: Vec::new(),
-            hashes: Vec::new(),
+            barriers: Vec::new(),
             splits: Vec::new(),
         }
     }
@@ -153,9 +166,9 @@ impl<'a> ApplyPass<'a> {
         Ok(executor::blocking(executor::Class::Raft, move || PreparedWrite::new(&meta, &entry)).await)
     }
 
-    /// A consistency check hashes the engine's contents, so its entry must be the last of a batch.
+    /// A comparison hashes the engine's contents, so its barrier must be the last of a batch.
     fn is_batch_complete(&self) -> bool {
-        write_cost(&self.batch) >= self.shard.ctx.config.entry_cut_bytes || !self.hashes.is_empty()
+        write_cost(&self.batch) >= self.shard.ctx.config.entry_cut_bytes || !self.barriers.is_empty()
     }
 
     /// Applies entries of one region until the batch is full, or the next entry is large. `prepared` is for the first.
@@ -227,63 +240,12 @@ impl<'a> ApplyPass<'a> {
             match effect.outcome {
                 Outcome::Done => {}
                 Outcome::Refused(error) => result = Err(error),
-                Outcome::Hash { safe_point, expiry, session } => {
-                    self.hashes.push((region, entry.index, safe_point, expiry, session))
+                Outcome::Hash { session } => {
+                    self.barriers.extend(session.map(|session| Barrier { region, index: entry.index, session }));
                 }
-                Outcome::ConfChange { change, region: next } => {
-                    let before = peer.meta.region.clone();
-                    self.record_membership_change(&before);
-                    apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
-                    self.shard.peers.reindex(&before, &peer.meta.region);
-                    peer.lease.revoke();
-                    if peer.is_leader() || !ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
-                        peer.raft.handle(RaftInput::ConfChanged { change, region: next });
-                    }
-                    // A demoting voter can win an election and then apply its own demotion. Raft would keep it leading.
-                    if peer.raft.is_leader()
-                        && peer.meta.peer.role() == metapb::PeerRole::Learner
-                        && !peer.is_force_leader()
-                    {
-                        peer.raft.handle(RaftInput::StepDown);
-                    }
-                    log_conf_change(self.shard, region, peer, &before, entry.index, self.ready);
-                    self.regions_to_report.push(region);
-                }
-                Outcome::Merging { region: next, merge } => {
-                    add(&ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
-                    let frozen = merge.is_some();
-                    (peer.merging.prepared_at, peer.merging.checks, peer.merging.ticks) = (None, 0, 0);
-                    self.record_membership_change(&next);
-                    apply_merge_state(&mut peer.meta, next, merge, &mut self.batch);
-                    peer.raft.set_region((*peer.meta.region).clone());
-                    peer.lease.revoke();
-                    self.regions_to_report.push(region);
-                    // The coordinator withholds the region's heartbeats from PD until its region map has the new
-                    // version.
-                    ctx.emit(ShardEvent::RangeChanged {
-                        region: (*peer.meta.region).clone(),
-                        bytes: peer.meta.approximate_bytes,
-                    });
-                    if frozen {
-                        tracing::info!(%region, is_leader = peer.is_leader(), "merge prepared, region frozen");
-                        // Send the commit index to the followers without waiting for the next heartbeat.
-                        peer.raft.handle(RaftInput::Ping);
-                        self.shard.inbox.push(MergeInput::Check(region));
-                    }
-                }
-                Outcome::Flashback(next) => {
-                    tracing::info!(%region, start_ts = next.flashback_start_ts, active = next.is_in_flashback, "flashback");
-                    if !next.is_in_flashback {
-                        peer.proposals.last_flashback_ts =
-                            peer.proposals.last_flashback_ts.max(peer.meta.region.flashback_start_ts);
-                    }
-                    let before = peer.meta.region.clone();
-                    apply_flashback(&mut peer.meta, next, &mut self.batch);
-                    self.shard.peers.reindex(&before, &peer.meta.region);
-                    peer.raft.set_region((*peer.meta.region).clone());
-                    peer.pessimistic_locks.clear();
-                    self.regions_to_report.push(region);
-                }
+                Outcome::ConfChange { change, region: next } => self.apply_conf_change(peer, entry.index, change, next),
+                Outcome::Merging { region: next, merge } => self.apply_merge_state(peer, next, merge),
+                Outcome::Flashback(next) => self.apply_flashback(peer, next),
                 Outcome::Split(regions) => {
                     done.regions = regions.clone();
                     self.apply_split(peer, entry.index, regions);
@@ -296,6 +258,61 @@ impl<'a> ApplyPass<'a> {
                 return;
             }
         }
+    }
+
+    fn apply_conf_change(&mut self, peer: &mut PeerState, index: u64, change: ConfChangeV2, next: metapb::Region) {
+        let (ctx, region) = (&self.shard.ctx, peer.meta.region_id());
+        let before = peer.meta.region.clone();
+        self.record_membership_change(&before);
+        apply_conf_change(&mut peer.meta, next.clone(), &mut self.batch);
+        self.shard.peers.reindex(&before, &peer.meta.region);
+        peer.lease.revoke();
+        if peer.is_leader() || !ctx.config.is_injected(InjectedBug::ConfChangeIgnored) {
+            peer.raft.handle(RaftInput::ConfChanged { change, region: next });
+        }
+        // A demoting voter can win an election and then apply its own demotion. Raft would keep it leading.
+        if peer.raft.is_leader() && peer.meta.peer.role() == metapb::PeerRole::Learner && !peer.is_force_leader() {
+            peer.raft.handle(RaftInput::StepDown);
+        }
+        log_conf_change(self.shard, region, peer, &before, index, self.ready);
+        self.regions_to_report.push(region);
+    }
+
+    /// Applies a PrepareMerge or, without a `merge`, a RollbackMerge.
+    fn apply_merge_state(&mut self, peer: &mut PeerState, next: metapb::Region, merge: Option<MergeState>) {
+        let (ctx, region) = (&self.shard.ctx, peer.meta.region_id());
+        add(&ctx.metrics.merge_rollbacks_total, u64::from(merge.is_none()));
+        let frozen = merge.is_some();
+        (peer.merging.prepared_at, peer.merging.checks, peer.merging.ticks) = (None, 0, 0);
+        self.record_membership_change(&next);
+        apply_merge_state(&mut peer.meta, next, merge, &mut self.batch);
+        peer.raft.set_region((*peer.meta.region).clone());
+        peer.lease.revoke();
+        self.regions_to_report.push(region);
+        // The coordinator withholds the region's heartbeats from PD until its region map has the new
+        // version.
+        ctx.emit(ShardEvent::RangeChanged { region: (*peer.meta.region).clone(), bytes: peer.meta.approximate_bytes });
+        if frozen {
+            tracing::info!(%region, is_leader = peer.is_leader(), "merge prepared, region frozen");
+            // Send the commit index to the followers without waiting for the next heartbeat.
+            peer.raft.handle(RaftInput::Ping);
+            self.shard.inbox.push(MergeInput::Check(region));
+        }
+    }
+
+    fn apply_flashback(&mut self, peer: &mut PeerState, next: metapb::Region) {
+        let region = peer.meta.region_id();
+        tracing::info!(%region, start_ts = next.flashback_start_ts, active = next.is_in_flashback, "flashback");
+        if !next.is_in_flashback {
+            peer.proposals.last_flashback_ts =
+                peer.proposals.last_flashback_ts.max(peer.meta.region.flashback_start_ts);
+        }
+        let before = peer.meta.region.clone();
+        apply_flashback(&mut peer.meta, next, &mut self.batch);
+        self.shard.peers.reindex(&before, &peer.meta.region);
+        peer.raft.set_region((*peer.meta.region).clone());
+        peer.pessimistic_locks.clear();
+        self.regions_to_report.push(region);
     }
 
     fn record_membership_change(&self, region: &metapb::Region) {
@@ -328,14 +345,18 @@ impl<'a> ApplyPass<'a> {
         peer.raft.handle(RaftInput::Ping);
         put_event(&mut self.batch, event);
         add(&self.shard.ctx.metrics.splits_total, 1);
-        self.splits.push((reports, regions, peer.meta.approximate_bytes));
+        self.splits.push(ShardEvent::Split { is_leader: reports, regions, bytes: peer.meta.approximate_bytes });
         let inherited = Inherited {
             resolved_ts,
             corruptions_repaired: peer.repair.corruptions_repaired,
             has_caught_up: peer.role.has_caught_up.get(),
             was_alone_at_loss: peer.repair.was_alone_at_loss,
         };
-        self.children.extend(children.into_iter().map(|child| (child, peer.is_leader(), inherited)));
+        self.children.extend(children.into_iter().map(|meta| Child {
+            meta,
+            is_parent_leader: peer.is_leader(),
+            inherited,
+        }));
         self.shard.run_state.wake(Background::Maintenance);
     }
 
@@ -356,7 +377,7 @@ impl<'a> ApplyPass<'a> {
                     "region {region} applies an uncommitted entry"
                 );
                 has_follower |= !peer.is_leader();
-                peer.record_delta(&self.batch);
+                peer.migration.record_delta(&peer.meta.region, &self.batch);
                 peer.meta.put_applied(&mut self.batch);
             }
         }
@@ -381,12 +402,9 @@ impl<'a> ApplyPass<'a> {
             peer.finish_reads(&self.shard.ctx, self.ready);
             measure_if_due(self.shard, peer);
         }
-        for (region, index, safe_point, expiry, session) in self.hashes.drain(..) {
+        for Barrier { region, index, session } in self.barriers.drain(..) {
             let Some(peer) = peers.get_mut(&region) else { continue };
-            match session {
-                Some(session) => pin(self.shard, peer, session, index),
-                None => start_hash(self.shard, peer, index, safe_point, expiry),
-            }
+            pin(self.shard, peer, session, index);
         }
         for region in self.regions_to_report.drain(..) {
             if let Some(peer) = peers.get_mut(&region).filter(|peer| peer.is_leader()) {
@@ -394,9 +412,9 @@ impl<'a> ApplyPass<'a> {
             }
         }
         drop(peers);
-        for (child, is_leader, inherited) in self.children.drain(..) {
-            let region = child.region_id();
-            let mut child = fresh_peer(self.shard, child, self.log);
+        for Child { meta, is_parent_leader: is_leader, inherited } in self.children.drain(..) {
+            let region = meta.region_id();
+            let mut child = fresh_peer(self.shard, meta, self.log);
             child.inherit_resolved_ts(inherited.resolved_ts);
             child.repair.corruptions_repaired = inherited.corruptions_repaired;
             child.role.has_caught_up.set(inherited.has_caught_up);
@@ -409,9 +427,7 @@ impl<'a> ApplyPass<'a> {
             let next = if is_leader { PeerInput::ForceCampaign(region) } else { PeerInput::Activate(region) };
             self.shard.inbox.push_from_loop(next);
         }
-        for (is_leader, regions, bytes) in self.splits.drain(..) {
-            self.shard.ctx.emit(ShardEvent::Split { is_leader, regions, bytes });
-        }
+        self.splits.drain(..).for_each(|split| self.shard.ctx.emit(split));
         for (waiter, result) in self.responses.drain(..) {
             let (proposed, persisted, committed) = (waiter.proposed, self.persisted, self.started);
             let logged = waiter.logged.unwrap_or(committed);

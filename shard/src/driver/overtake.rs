@@ -52,8 +52,7 @@ impl Overtaker {
 
     /// Returns when to overtake a log write that starts now, if at all.
     pub(super) fn start_time(shard: &Shard) -> Option<Instant> {
-        let is_possible =
-            shard.ctx.resources.version_gate.may_send(proto::Level::V0_3) && !shard.ctx.links.borrow().is_empty();
+        let is_possible = !shard.ctx.links.borrow().is_empty();
         is_possible.then(|| executor::now() + shard.ctx.config.slow_log_write)
     }
 

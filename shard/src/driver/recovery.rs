@@ -154,7 +154,8 @@ pub fn open_or_rebuild<'a>(
     may_rebuild: LocalBoxFuture<'a, bool>,
 ) -> LocalBoxFuture<'a, Result<Opened, OpenError>> {
     Box::pin(async move {
-        let load = || load_shard(id, store, &engine, log_dir, snap_dir, log_config.clone(), config.injected_bug);
+        let load =
+            || load_shard(id, store, &engine, log_dir, snap_dir, log_config.clone(), config.testing.injected_bug);
         let mut loaded = load().await?;
         if let Some(corruption) = loaded.corruption.clone()
             && may_rebuild.await

@@ -14,7 +14,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::{EngineError, IngestMode};
+use engine::EngineError;
 use executor::Class;
 use mvcc::Cf;
 use raftstore::Input as RaftInput;
@@ -100,16 +100,12 @@ pub(crate) async fn step_verified(
 
 /// Starts ingesting `files` in the background after the first flush. Returns `false` if the peer is gone.
 pub(crate) fn import_flushed(shard: &Rc<Shard>, import: ImportId, files: Vec<Arc<StagedFile>>) -> bool {
-    // Reads may see an unfinished import, but a consistency check at an earlier index must not. After a split, the
-    // check of these keys may belong to another region.
-    let is_hashing = shard.peers.borrow().values().any(|peer| peer.consistency.hashing.is_some());
-    let mode = if is_hashing { IngestMode::Isolated } else { IngestMode::Immediate };
     let start = |_: &mut PeerState, _: &mut PausedImport| {
         let shard = shard.clone();
         executor::spawn_local(Class::Background, async move {
             compact_if_small(&shard).await;
             let ssts = files.iter().flat_map(|file| file.ssts()).collect();
-            let result = ingest_values_first(&shard.ctx.engine, ssts, mode).await;
+            let result = ingest_values_first(&shard.ctx.engine, ssts).await;
             shard.inbox.push(EngineInput::SstOpFinished(result));
         });
     };

@@ -16,7 +16,7 @@ use raftstore::epoch::epoch_of;
 
 use crate::apply::check_import;
 use crate::context::ShardEvent;
-use crate::import::announce::{announce, has_versions};
+use crate::import::announce::{Announced, announce, has_versions};
 use crate::import::confirm::discard_at;
 use crate::import::quorum::confirm_at_quorum;
 use crate::import::{IMPORT_WAIT, POLL_INTERVAL, on_shard, unlogged};
@@ -38,9 +38,6 @@ pub enum ImportError {
     /// The leader lacks a file, or too many other replicas do. The client must send the files again.
     #[error("store {0} lacks a file of the import: {1}")]
     NotStaged(StoreId, String),
-    /// A replica is on a release without imports.
-    #[error("store {0} does not support imports; finish the upgrade first")]
-    Unsupported(StoreId),
 }
 
 /// Ingests the staged files `ssts` into the region of `context`, and returns once the leader has applied them. Later
@@ -67,13 +64,17 @@ pub async fn ingest(
     };
     let range = hull(files.iter().flat_map(|file| &file.meta.range).flat_map(|range| [&range.start, &range.end]));
     drop(files);
-    let _announced = match now.filter(|_| has_versions(host, ids.iter().map(|id| id.cf))) {
+    let announced = match now.filter(|_| has_versions(host, ids.iter().map(|id| id.cf))) {
         Some(now) => Some(Box::pin(announce(host, &context, range.clone(), now)).await?),
         None => None,
     };
-    let work = async move |shard: Rc<Shard>| match ingest_on(&shard, &context, &ids).await {
-        Err(ImportError::Region(error)) => Err(error),
-        result => Ok(result),
+    // The work owns the hold on backups, because it goes on after a cancellation.
+    let work = async move |shard: Rc<Shard>| {
+        let context = Announced::confine(announced.as_ref(), context)?;
+        match ingest_on(&shard, &context, &ids).await {
+            Err(ImportError::Region(error)) => Err(error),
+            result => Ok(result),
+        }
     };
     let work = Box::pin(async { on_shard(host, region, RegionError::Undetermined, work).await? });
     let ingested = unlogged(host, range, work, |error| *error == RegionError::Undetermined.into()).await;
@@ -98,12 +99,13 @@ pub async fn write_versions(
         Modify::Put { key, .. } | Modify::Delete { key, .. } => [key, key],
         Modify::DeleteRange { start, end, .. } => [start, end],
     }));
-    let _announced = match has_versions(host, changes.iter().map(Modify::cf)) {
+    let announced = match has_versions(host, changes.iter().map(Modify::cf)) {
         true => Some(Box::pin(announce(host, &context, range.clone(), now)).await?),
         false => None,
     };
     let has_raw_keys = host.node.api == ApiMode::V2 && base::keys::overlaps(&range.0, &range.1, b"r", b"s");
     let work = async move |shard: Rc<Shard>| {
+        let context = Announced::confine(announced.as_ref(), context)?;
         shard.check_accepts_write(&context)?;
         if has_raw_keys {
             shard.ctx.emit(ShardEvent::ImportStarting(region));

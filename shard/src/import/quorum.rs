@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use base::{PeerId, StoreId};
+use base::StoreId;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use proto::basalt::StagedFiles;
@@ -21,18 +21,16 @@ use crate::types::busy;
 
 /// Once a quorum has confirmed, the other running stores get as much time again, and at least this much.
 const GRACE_MIN: Duration = Duration::from_secs(1);
-/// A follower that is silent for this long counts as down. Its store may have died before its first beacon.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns once the leader may propose the ingestion of `files`.
 pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Result<(), ImportError> {
-    let (region, required, donors) = {
+    let (region, own, donors) = {
         let leader = shard.peers.find(region_of(files))?;
-        (leader.meta.region.clone(), required_peers(shard, &leader), possible_donors(&leader))
+        (leader.meta.region.clone(), leader.meta.peer.id, possible_donors(&leader))
     };
     let suffice = |counts: &dyn Fn(u64) -> bool| {
         let has_donor = donors.is_empty() || donors.iter().any(|id| counts(*id));
-        has_donor && required.iter().all(|id| counts(*id)) && is_quorum(&region, counts)
+        has_donor && counts(own) && is_quorum(&region, counts)
     };
     let confirm = async |peer: metapb::Peer| (peer, confirm_at(shard, StoreId(peer.store_id), files).await);
     let mut calls: FuturesUnordered<_> = region.peers.iter().copied().map(confirm).collect();
@@ -52,9 +50,6 @@ pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Res
         waiting.retain(|other| other.id != peer.id);
         match result {
             Ok(()) => confirmed.push(peer.id),
-            Err(status) if status.code == Code::Unimplemented => {
-                return Err(ImportError::Unsupported(StoreId(peer.store_id)));
-            }
             Err(status) => {
                 failures.push((peer, status));
                 if !suffice(&|id| failures.iter().all(|(failed, _)| failed.id != id)) {
@@ -69,22 +64,9 @@ pub(super) async fn confirm_at_quorum(shard: &Shard, files: &StagedFiles) -> Res
     Ok(())
 }
 
-/// Returns the peers that must confirm whatever the quorum: the leader, and running followers whose store sends no
-/// beacons. Such a store may run a release that fails on the entry.
-fn required_peers(shard: &Shard, leader: &PeerState) -> Vec<u64> {
-    let links = shard.ctx.links();
-    let may_be_old = |peer: &metapb::Peer| {
-        let has_responded = leader.raft.matched(PeerId(peer.id)).is_some_and(|matched| matched > 0);
-        let is_running = leader.replication.contacts.seen_within(peer.id, executor::now(), SILENCE_MAX);
-        has_responded && is_running && !links.has_sent_beacon(StoreId(peer.store_id))
-    };
-    let peers = leader.meta.region.peers.iter();
-    peers.filter(|peer| peer.id == leader.meta.peer.id || may_be_old(peer)).map(|peer| peer.id).collect()
-}
-
 /// Returns the peers that are not known to need a snapshot themselves.
 fn possible_donors(leader: &PeerState) -> Vec<u64> {
-    let health = |id| if id == leader.meta.peer.id { leader.health() } else { leader.health_of(id) };
+    let health = |id| if id == leader.meta.peer.id { leader.health() } else { leader.repair.health_of(id) };
     leader.meta.region.peers.iter().map(|peer| peer.id).filter(|id| health(*id) < Health::Corrupt).collect()
 }
 

@@ -12,19 +12,19 @@ use mvcc::Cf;
 use crate::snapshot::install::ingest_ssts;
 
 /// Ingests the SSTs of the default CF, and then those of the write CF.
-pub(super) async fn ingest_values_first(
-    engine: &Engine,
-    ssts: Vec<(Cf, PathBuf)>,
-    mode: IngestMode,
-) -> Result<(), EngineError> {
+pub(super) async fn ingest_values_first(engine: &Engine, ssts: Vec<(Cf, PathBuf)>) -> Result<(), EngineError> {
     let (values, records): (Vec<_>, Vec<_>) = ssts.iter().cloned().partition(|(cf, _)| *cf == Cf::Default);
-    if mode == IngestMode::Isolated || values.is_empty() || records.is_empty() {
-        return ingest_ssts(engine, ssts, mode).await;
+    if values.is_empty() || records.is_empty() {
+        return ingest_ssts(engine, ssts, IngestMode::Immediate).await;
     }
     let (reader, before) = (engine.clone(), engine.snapshot());
-    ingest_ssts(engine, values.clone(), mode).await?;
+    ingest_ssts(engine, values.clone(), IngestMode::Immediate).await?;
     let sees_values = move || values.iter().all(|(_, path)| sees_first_key(&reader, &before, path));
-    let mode = if executor::blocking(Class::Background, sees_values).await { mode } else { IngestMode::Isolated };
+    let mode = if executor::blocking(Class::Background, sees_values).await {
+        IngestMode::Immediate
+    } else {
+        IngestMode::Isolated
+    };
     ingest_ssts(engine, records, mode).await
 }
 
@@ -59,7 +59,7 @@ mod tests {
                 engine.ingest(Cf::Default, &[build(Cf::Default, "stored", &[stored]).1]).expect("ingested");
                 let (cfs, snapshot) = ([Cf::Default, Cf::Write], engine.snapshot());
                 let ssts = cfs.map(|cf| build(cf, cf.name(), &["za", "zc"])).to_vec();
-                ingest_values_first(&engine, ssts, IngestMode::Immediate).await.expect("ingested");
+                ingest_values_first(&engine, ssts).await.expect("ingested");
                 assert_eq!(
                     cfs.map(|cf| snapshot.get(cf, b"za", Tier::Disk).expect("readable").is_some()),
                     [is_seen; 2]

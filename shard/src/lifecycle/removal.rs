@@ -64,7 +64,7 @@ pub(crate) fn conf_changes_logged(shard: &Shard, ready: &mut ReadyBatch) {
         }
         for other in removed.into_iter().filter(|_| peer.is_leader()) {
             tracing::debug!(%region, peer = %PeerId(other.id), "sending a tombstone message to a removed peer");
-            shard.ctx.transport.send_raft(StoreId(other.store_id), peer.tombstone_message(other));
+            shard.ctx.transport.send_raft(StoreId(other.store_id), peer.meta.tombstone_message(other));
         }
     }
 }

@@ -97,7 +97,7 @@ pub fn will_apply(shard: &Shard, context: &kvrpcpb::Context) -> bool {
     let version = context.region_epoch.as_ref().map_or(0, |epoch| epoch.version);
     let peer = peers.get(&RegionId(context.region_id));
     let accepts = |peer: &PeerState| peer.meta.version() == version && !peer.meta.region.is_in_flashback;
-    peer.is_some_and(|peer| accepts(peer) && !peer.has_pending_admin() && !peer.lease.is_transfer_started())
+    peer.is_some_and(|peer| accepts(peer) && !peer.proposals.has_pending_admin() && !peer.lease.is_transfer_started())
 }
 
 /// Removes the in-memory locks of `keys`.

@@ -94,11 +94,13 @@ async fn wait_for_snapshot(shard: &Shard, request: &ReplicaRequest, deadline: In
 fn request_snapshot(shard: &Shard, peer: &PeerState, sources: &[u64]) {
     if peer.is_leader() {
         let is_good_voter = |other: &Peer| {
-            sources.contains(&other.id) && other.role() != PeerRole::Learner && !peer.is_outvoted(other.id)
+            sources.contains(&other.id) && other.role() != PeerRole::Learner && !peer.consistency.is_outvoted(other.id)
         };
         let has_good_voter = peer.meta.region.peers.iter().any(is_good_voter);
-        let is_eligible =
-            |id: base::PeerId| (sources.contains(&id.0) || !has_good_voter) && peer.can_transfer_to(&shard.ctx, id);
+        let is_eligible = |id: base::PeerId| {
+            (sources.contains(&id.0) || !has_good_voter)
+                && peer.replicas(executor::now()).can_transfer_to(&shard.ctx, id)
+        };
         if let Some(to) = peer.raft.best_transferee_among(is_eligible) {
             shard.inbox.push(PeerInput::TransferLeader { region: peer.meta.region_id(), to });
         }

@@ -44,7 +44,7 @@ pub fn start_repair(shard: &Rc<Shard>, region: RegionId) -> Option<RegionError> 
     if peer.meta.region.peers.len() == 1 {
         return None;
     }
-    if !peer.is_under_repair() {
+    if !peer.repair.is_under_repair() {
         peer.repair.suspect_until = executor::now() + SUSPECT_PERIOD;
         shard.repairs.assess(peer, shard.flow.is_backlogged());
     }
@@ -62,7 +62,7 @@ pub(crate) fn tick_repairs(shard: &Rc<Shard>) -> bool {
     let mut waiting = peers.values().filter(|peer| peer.repair.waits_until.is_some()).count();
     for peer in peers.values_mut() {
         shard.repairs.assess(peer, shard.flow.is_backlogged());
-        if !peer.is_under_repair() {
+        if !peer.repair.is_under_repair() {
             continue;
         }
         if !may_wait_for_snapshot(peer) {
@@ -89,7 +89,7 @@ fn may_wait_for_snapshot(peer: &PeerState) -> bool {
         && !peer.is_merging()
         && !peer.removal.pending_remove
         && !peer.is_force_leader()
-        && !peer.must_yield_to_other_repairs()
+        && !peer.replicas(executor::now()).must_yield_to_other_repairs()
 }
 
 /// Looks up the reported SSTs, and forgets those that no longer exist.
@@ -127,10 +127,10 @@ fn stop_leading(shard: &Shard, peer: &mut PeerState) {
     if !peer.is_leader() || peer.meta.merge.is_some() || now < peer.repair.next_leader_transfer {
         return;
     }
-    if peer.meta.region.peers.iter().any(|other| peer.health_of(other.id) == Health::Corrupt) {
+    if peer.meta.region.peers.iter().any(|other| peer.repair.health_of(other.id) == Health::Corrupt) {
         base::rare::reached("corrupt leader with a corrupt follower");
     }
-    if let Some(to) = peer.healthiest_transferee(&shard.ctx) {
+    if let Some(to) = peer.replicas(executor::now()).healthiest_transferee(&shard.ctx) {
         let is_prompt = !shard.ctx.config.is_injected(InjectedBug::CorruptPeerLeads);
         peer.repair.leader_transfers += 1;
         peer.repair.next_leader_transfer = now + backoff(peer.repair.leader_transfers, is_prompt);
@@ -144,7 +144,7 @@ fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     if peer.repair.waits_until.is_some_and(|until| now >= until) {
         peer.repair.stop_waiting();
     }
-    let mut candidates = peer.donors(&shard.ctx);
+    let mut candidates = peer.replicas(executor::now()).donors(&shard.ctx);
     let has_donor = !candidates.is_empty();
     if !has_donor && peer.is_leader() {
         // Without an intact learner, a pause of the writes would most likely be in vain.
@@ -152,7 +152,7 @@ fn request_snapshot(shard: &Shard, peer: &mut PeerState) -> bool {
     } else if !has_donor && peer.role.leader.is_some() {
         // The corrupt block of another peer may lie outside this region.
         candidates.extend(peer.meta.region.peers.iter().map(|other| other.id).filter(|id| *id != peer.meta.peer.id));
-        candidates.retain(|id| peer.allows_snapshot(&shard.ctx, *id, peer.meta.peer.id));
+        candidates.retain(|id| peer.replicas(executor::now()).allows_snapshot(&shard.ctx, *id, peer.meta.peer.id));
     }
     if candidates.is_empty() || !peer.repair.is_request_due(has_donor) {
         return false;

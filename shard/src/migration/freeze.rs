@@ -28,7 +28,7 @@ impl FrozenPeers {
             Some(peer)
                 if peer.phase != Phase::Serving
                     || peer.is_leader() != peer.raft.is_sole_voter()
-                    || (!peer.is_leader() && peer.has_undecided_writes())
+                    || (!peer.is_leader() && peer.proposals.has_undecided_writes())
                     || peer.merging.committing =>
             {
                 Err(RegionError::NotLeader { region, leader: None })
@@ -61,7 +61,7 @@ impl FrozenPeers {
             let (applied, last, is_parked) =
                 (peer.meta.applied_index, peer.raft.last_index(), !peer.merging.parked.is_empty());
             if is_parked {
-                peer.refuse_writes(&RegionError::NeedsReroute(region));
+                peer.proposals.refuse_writes(&RegionError::NeedsReroute(region));
             }
             let takes_tail = !peer.raft.is_sole_voter() || is_parked;
             if takes_tail {

@@ -113,11 +113,13 @@ enum Role {
 fn role_of(peer: &PeerState, is_merge_source: bool) -> Role {
     match peer.role.leader {
         _ if peer.raft.is_sole_voter() => Role::SoleVoter,
-        _ if !peer.is_leader() && peer.has_undecided_writes() => Role::Undecided,
+        _ if !peer.is_leader() && peer.proposals.has_undecided_writes() => Role::Undecided,
         None => Role::Leaderless,
-        Some(_) if peer.is_leader() => {
-            Role::Leader(peer.transferee().filter(|_| is_merge_source || peer.can_spare_itself()))
-        }
+        Some(_) if peer.is_leader() => Role::Leader(
+            peer.replicas(executor::now())
+                .transferee()
+                .filter(|_| is_merge_source || peer.replicas(executor::now()).can_spare(peer.meta.peer.id)),
+        ),
         Some(_) => Role::Follower,
     }
 }

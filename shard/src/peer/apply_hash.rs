@@ -27,6 +27,7 @@ use proto::metapb;
 
 use crate::context::ShardContext;
 use crate::peer::meta::{INITIAL_INDEX, PeerMeta};
+use crate::peer::state::Consistency;
 use crate::peer::state::{PeerState, Phase};
 use crate::peer::stats::StatsRecord;
 use crate::types::{ApplyHashRecord, RegionError, add};
@@ -276,17 +277,6 @@ fn check_report(meta: &mut PeerMeta, checkpoints: &mut HashCheckpoints, report: 
 }
 
 impl PeerState {
-    /// Discards all hash reports, after a change of leader or term.
-    pub(crate) fn clear_hash_reports(&mut self) {
-        self.consistency.peer_hashes = PeerHashes::default();
-        self.consistency.hash_checkpoints.clear_reports();
-    }
-
-    /// Returns whether this peer's hash differs from its leader's, with no majority for either yet.
-    pub(crate) fn has_hash_mismatch(&self) -> bool {
-        self.consistency.hash_checkpoints.has_mismatch
-    }
-
     /// Starts a new apply hash if this peer is the leader and has none.
     pub(crate) fn start_apply_hash(&mut self) {
         if !self.meta.apply_hash.is_known() && self.is_leader() {
@@ -334,7 +324,7 @@ impl PeerState {
     /// The peer then stops reading, voting and applying. Its data stays for diagnosis until it is replaced or removed.
     ///
     /// # Panics
-    /// On a mismatch, if `ShardConfig::halts_on_divergence` is set.
+    /// On a mismatch, if `TestConfig::halts_on_divergence` is set.
     pub(crate) fn check_leader_hash(&mut self, ctx: &ShardContext, leader: u64, report: &Bytes) -> bool {
         // Other implementations may use this field for other data.
         let Ok(report) = HashReport::decode(report.clone()) else { return true };
@@ -351,7 +341,10 @@ impl PeerState {
                 "apply hash differs from the leader's"
             );
         }
-        assert!(!ctx.config.halts_on_divergence, "region {region}: peer {id} differs from peer {leader} at {index}");
+        assert!(
+            !ctx.config.testing.halts_on_divergence,
+            "region {region}: peer {id} differs from peer {leader} at {index}"
+        );
         if report.confirmed_index < index {
             return true;
         }
@@ -382,6 +375,19 @@ impl PeerState {
         self.phase = Phase::Diverged;
         (self.role.leader, self.role.readable) = (None, false);
         self.fail_waiters(&RegionError::Undetermined);
+    }
+}
+
+impl Consistency {
+    /// Discards all hash reports, after a change of leader or term.
+    pub(crate) fn clear_hash_reports(&mut self) {
+        self.peer_hashes = PeerHashes::default();
+        self.hash_checkpoints.clear_reports();
+    }
+
+    /// Returns whether this peer's hash differs from its leader's, with no majority for either yet.
+    pub(crate) fn has_hash_mismatch(&self) -> bool {
+        self.hash_checkpoints.has_mismatch
     }
 }
 

@@ -89,20 +89,6 @@ impl PeerState {
         Ok(())
     }
 
-    /// Checks that no flashback blocks a read at `ts`. Requests without a timestamp pass [`TimeStamp::MAX`].
-    pub(crate) fn check_flashback(&self, ts: TimeStamp) -> Result<(), RegionError> {
-        let region = &self.meta.region;
-        if region.is_in_flashback && ts.0 >= region.flashback_start_ts {
-            return Err(flashback_error(region));
-        }
-        Ok(())
-    }
-
-    /// Returns whether the region is in the flashback with this `start_ts`.
-    pub(crate) fn is_in_flashback(&self, start_ts: TimeStamp) -> bool {
-        self.meta.region.is_in_flashback && self.meta.region.flashback_start_ts == start_ts.0
-    }
-
     /// Returns the status that lock and latch waiters watch. A leader whose log `is_stalled` serves nothing.
     pub(crate) fn status(&self, is_stalled: bool) -> RegionStatus {
         let is_closed = self.is_merging() || self.meta.region.is_in_flashback;
@@ -140,4 +126,20 @@ pub fn check_store(store: StoreId, context: &kvrpcpb::Context) -> Result<(), Reg
 /// Builds the error for a request with a stale epoch. `current` lists the regions to return to the client.
 pub(crate) fn epoch_not_match(meta: &PeerMeta, current: Vec<metapb::Region>) -> RegionError {
     RegionError::EpochNotMatch { region: meta.region_id(), version: meta.version(), conf_ver: meta.conf_ver(), current }
+}
+
+impl PeerMeta {
+    /// Checks that no flashback blocks a read at `ts`. Requests without a timestamp pass [`TimeStamp::MAX`].
+    pub(crate) fn check_flashback(&self, ts: TimeStamp) -> Result<(), RegionError> {
+        let region = &self.region;
+        if region.is_in_flashback && ts.0 >= region.flashback_start_ts {
+            return Err(flashback_error(region));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the region is in the flashback with this `start_ts`.
+    pub(crate) fn is_in_flashback(&self, start_ts: TimeStamp) -> bool {
+        self.region.is_in_flashback && self.region.flashback_start_ts == start_ts.0
+    }
 }

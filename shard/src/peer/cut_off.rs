@@ -12,12 +12,9 @@
 
 use base::{Instant, StoreId};
 use proto::metapb::RegionEpoch;
-use raftstore::epoch::epoch_of;
 
 use crate::context::ShardContext;
-use crate::peer::force::Force;
-use crate::peer::hibernation::Wakefulness;
-use crate::peer::state::PeerState;
+use crate::peer::hibernation::{Hibernation, Hibernator, Wakefulness};
 use crate::types::InjectedBug;
 
 /// A peer backs off after this many election timeouts without any message.
@@ -46,12 +43,40 @@ pub(crate) struct FenceRequests {
     next: Instant,
 }
 
-impl PeerState {
+impl FenceRequests {
+    /// Returns whether this merge target may ask its leader for a fence now. Each request doubles the pause, whatever
+    /// beacons show: a target that sleeps through an election asks a live peer that no longer leads.
+    pub(crate) fn take(&mut self, ctx: &ShardContext, sent_in: (RegionEpoch, u64), now: Instant) -> bool {
+        if self.sent_in != sent_in {
+            *self = FenceRequests { sent_in, ..Default::default() };
+        }
+        if now < self.next {
+            return false;
+        }
+        self.pause_ticks = (2 * self.pause_ticks + 1).min(BACKOFF_TIMEOUTS_MAX * ctx.config.raft.election_ticks);
+        self.next = now + self.pause_ticks * ctx.config.tick;
+        true
+    }
+}
+
+impl Hibernation {
+    /// Ends the backoff, because a message has arrived.
+    pub(crate) fn end_backoff(&mut self) {
+        self.cut_off.silent_ticks = 0;
+    }
+
+    /// Returns the ticks by which the next campaign, call, probe or repetition of a request is delayed.
+    pub(crate) fn backoff_ticks(&self, ctx: &ShardContext) -> u32 {
+        let timeout = ctx.config.raft.election_ticks;
+        (self.cut_off.silent_ticks.saturating_sub(PROMPT_TIMEOUTS * timeout) / 2).min(BACKOFF_TIMEOUTS_MAX * timeout)
+    }
+}
+
+impl Hibernator<'_> {
     /// Records a pre-vote request for `term`, or a call to wake up. Returns whether this peer drops it without waking.
-    pub(crate) fn sleeps_through(&mut self, ctx: &ShardContext, from: u64, term: u64) -> bool {
-        let now = executor::now();
-        let until = now + REPETITION_TIMEOUTS * ctx.config.election_timeout();
-        let is_repeated = now < std::mem::replace(&mut self.hibernation.cut_off.repeats_until, until);
+    pub(crate) fn sleeps_through(&mut self, from: u64, term: u64) -> bool {
+        let until = self.now + REPETITION_TIMEOUTS * self.ctx.config.election_timeout();
+        let is_repeated = self.now < std::mem::replace(&mut self.hibernation.cut_off.repeats_until, until);
         is_repeated
             && self.hibernation.state == Wakefulness::Hibernating
             && !self.is_leader()
@@ -60,53 +85,20 @@ impl PeerState {
                 .hibernation
                 .watches
                 .first()
-                .is_some_and(|leader| leader.peer != from && leader.is_live(&ctx.links()))
-            && !ctx.config.is_injected(InjectedBug::PreVotesWakeFollowers)
-    }
-
-    /// Ends the backoff, because a message has arrived.
-    pub(crate) fn end_backoff(&mut self) {
-        self.hibernation.cut_off.silent_ticks = 0;
+                .is_some_and(|leader| leader.peer != from && leader.is_live(&self.ctx.links()))
+            && !self.ctx.config.is_injected(InjectedBug::PreVotesWakeFollowers)
     }
 
     /// Counts a tick. The backoff grows only while beacons explain the silence, and ends when a store is lost or returns.
-    pub(super) fn tick_backoff(&mut self, ctx: &ShardContext) {
+    pub(super) fn tick_backoff(&mut self, is_forced: bool) {
         let CutOff { silent_ticks, lost_peers, .. } = &mut self.hibernation.cut_off;
         *silent_ticks = silent_ticks.saturating_add(1);
-        if *silent_ticks >= ctx.config.raft.election_ticks {
-            let (links, stores) = (ctx.links(), self.meta.region.peers.iter().map(|peer| StoreId(peer.store_id)));
+        if *silent_ticks >= self.ctx.config.raft.election_ticks {
+            let (links, stores) = (self.ctx.links(), self.meta.region.peers.iter().map(|peer| StoreId(peer.store_id)));
             let lost = stores.filter(|store| links.has_sent_beacon(*store) && !links.is_healthy(*store)).count() as u32;
-            if std::mem::replace(lost_peers, lost) != lost
-                || lost == 0
-                || self.force != Force::Off
-                || self.raft.is_leader()
-            {
+            if std::mem::replace(lost_peers, lost) != lost || lost == 0 || is_forced || self.raft.is_leader() {
                 *silent_ticks = 0;
             }
         }
-    }
-
-    /// Returns whether this merge target may ask its leader for a fence now. Each request doubles the pause, whatever
-    /// beacons show: a target that sleeps through an election asks a live peer that no longer leads.
-    pub(crate) fn take_fence_request(&mut self, ctx: &ShardContext) -> bool {
-        let (now, sent_in) = (executor::now(), (epoch_of(&self.meta.region), self.raft.term()));
-        let requests = &mut self.merging.fence_requests;
-        if requests.sent_in != sent_in {
-            *requests = FenceRequests { sent_in, ..Default::default() };
-        }
-        if now < requests.next {
-            return false;
-        }
-        requests.pause_ticks =
-            (2 * requests.pause_ticks + 1).min(BACKOFF_TIMEOUTS_MAX * ctx.config.raft.election_ticks);
-        requests.next = now + requests.pause_ticks * ctx.config.tick;
-        true
-    }
-
-    /// Returns the ticks by which the next campaign, call, probe or repetition of a request is delayed.
-    pub(crate) fn backoff_ticks(&self, ctx: &ShardContext) -> u32 {
-        let timeout = ctx.config.raft.election_ticks;
-        (self.hibernation.cut_off.silent_ticks.saturating_sub(PROMPT_TIMEOUTS * timeout) / 2)
-            .min(BACKOFF_TIMEOUTS_MAX * timeout)
     }
 }

@@ -3,6 +3,9 @@
 //! Each replica runs GC and compactions independently. The hash therefore excludes garbage at a safe point that no
 //! replica has passed. Raw data is hashed as clients see it, without old versions and without values that expire soon.
 //!
+//! It also excludes *orphans*: the values below the safe point that no write record refers to. A replica keeps one if
+//! its GC ran between the imports of a write file and its default file.
+//!
 //! The write CF decides which values of the default CF are garbage, so the scan of the default CF trails that of the
 //! write CF. Each entry is read once.
 
@@ -18,7 +21,7 @@ use mvcc::txn::{GcClassifier, GcDecision, TimeStamp, WriteRecord, key};
 use proto::metapb;
 
 use crate::context::ShardContext;
-use crate::types::{KeyRanges, TaskError};
+use crate::types::TaskError;
 
 /// What a hash excludes. Hashes are comparable only if their exclusions are equal.
 #[derive(Clone, Debug, Default)]
@@ -27,10 +30,7 @@ pub(crate) struct Exclusions {
     pub(crate) safe_point: u64,
     /// The raw values that expire by this Unix time, in seconds.
     pub(crate) expiry: u64,
-    /// The values below the safe point that no write record refers to. A replica keeps such a value if its GC ran
-    /// between the imports of a write file and its default file. Releases up to 0.2.0 hash these values.
-    pub(crate) orphans: bool,
-    pub(crate) ranges: KeyRanges,
+    pub(crate) ranges: base::KeySet,
 }
 
 /// Decides which entries are hashed. It must see the entries of each CF in key order.
@@ -43,8 +43,8 @@ struct EntryFilter {
     raw_key: Vec<u8>,
     /// The last transactional key of the write CF.
     txn_key: Option<(Vec<u8>, GcClassifier)>,
-    /// Keys of the default CF that are treated unlike orphans: the live ones if orphans are excluded, else the garbage.
-    exceptions: BTreeSet<Bytes>,
+    /// The keys of the default CF below the safe point that a live record refers to.
+    live_values: BTreeSet<Bytes>,
 }
 
 impl EntryFilter {
@@ -67,9 +67,8 @@ impl EntryFilter {
         }
         let record = WriteRecord::decode_without_value(value).ok()?;
         let is_live = self.txn_key.as_mut()?.1.classify(commit_ts, &record) == GcDecision::Keep;
-        if record.has_long_value() && record.start_ts.0 <= self.excluded.safe_point && is_live == self.excluded.orphans
-        {
-            self.exceptions.insert(key::versioned(encoded, record.start_ts));
+        if record.has_long_value() && record.start_ts.0 <= self.excluded.safe_point && is_live {
+            self.live_values.insert(key::versioned(encoded, record.start_ts));
         }
         Some(is_live)
     }
@@ -81,10 +80,7 @@ impl EntryFilter {
             encoded.clone_into(&mut self.raw_key);
             return is_newest && value != RawMode::tombstone();
         }
-        if self.exceptions.remove(stored_key) {
-            return self.excluded.orphans;
-        }
-        !self.excluded.orphans || ts.0 > self.excluded.safe_point || key::decode(encoded).is_err()
+        self.live_values.remove(stored_key) || ts.0 > self.excluded.safe_point || key::decode(encoded).is_err()
     }
 
     fn expires(&self, engine_key: &[u8], value: &[u8]) -> bool {
@@ -188,7 +184,7 @@ mod tests {
 
     /// Hashes entries such as `put:k@5` at safe point and expiry 50, in slices of several sizes. `put` has a short
     /// value, `long` refers to a `value`, and `raw`, `ttl` (which expires at its timestamp) and `gone` are of API V2.
-    fn hash_of(entries: &str, orphans: bool) -> u64 {
+    fn hash_of(entries: &str) -> u64 {
         let engine = Engine::Sim(SimEngine::open(&SimEngineDisk::new(), 1, Default::default()).expect("an engine"));
         let mut batch = engine.batch();
         for entry in entries.split_whitespace() {
@@ -209,8 +205,8 @@ mod tests {
         }
         assert!(engine.write(batch, WriteMode::Blocking).is_ok());
         let hashes = [1, 30, 70, u64::MAX].map(|slice_bytes| {
-            let ranges = KeyRanges::from_iter([(key::encode(b"d"), key::encode(b"e"))]);
-            let excluded = Exclusions { safe_point: 50, expiry: 50, orphans, ranges };
+            let ranges = base::KeySet::from_iter([base::KeyRange::new(b"d", b"e").encode()]);
+            let excluded = Exclusions { safe_point: 50, expiry: 50, ranges };
             let ttl = Some(TtlFilter::new(RawFormat::V2, Default::default()));
             let filter = EntryFilter { excluded, ttl, has_raw_versions: true, ..Default::default() };
             let mut hasher = DataHasher::with_filter(engine.snapshot(), &metapb::Region::default(), filter);
@@ -230,12 +226,9 @@ mod tests {
             ("ttl:ra@50 raw:ra@30", "gone:ra@50"),
             ("put:d@60 lock:dd@70 value:dd@70 put:e@1", "put:e@1"),
         ] {
-            for orphans in [false, true] {
-                assert_eq!(hash_of(full, orphans), hash_of(collected, orphans), "{full}");
-            }
+            assert_eq!(hash_of(full), hash_of(collected), "{full}");
         }
-        assert_eq!(hash_of("value:k@30", true), hash_of("", true));
-        assert_ne!(hash_of("value:k@30", false), hash_of("", false));
+        assert_eq!(hash_of("value:k@30"), hash_of(""));
     }
 
     #[test]
@@ -250,9 +243,7 @@ mod tests {
             ("lock:e@1", ""),
             ("ttl:ra@51", ""),
         ] {
-            for orphans in [false, true] {
-                assert_ne!(hash_of(intact, orphans), hash_of(damaged, orphans), "{intact}");
-            }
+            assert_ne!(hash_of(intact), hash_of(damaged), "{intact}");
         }
     }
 }

@@ -15,7 +15,9 @@ use prost::Message as _;
 
 use crate::context::ShardContext;
 use crate::peer::quorum::is_quorum;
-use crate::peer::state::PeerState;
+use crate::peer::repair::PeerRepair;
+use crate::peer::replicas::Replicas;
+use crate::peer::sparse::Sparse;
 use crate::types::InjectedBug;
 
 /// A follower that is silent for this long counts neither for a quorum nor as a donor.
@@ -56,37 +58,55 @@ pub(super) struct HealthReport {
     needs_backlogged: bool,
 }
 
-impl PeerState {
-    pub(crate) fn health(&self) -> Health {
-        if self.is_blocked() { Health::Blocked } else { self.repair.data_health }
-    }
-
+impl PeerRepair {
     /// Returns whether a corrupt SST affects this peer.
     pub(crate) fn is_under_repair(&self) -> bool {
-        self.repair.data_health != Health::Intact
+        self.data_health != Health::Intact
     }
 
     /// Returns the health that another peer has last reported.
     pub(crate) fn health_of(&self, peer: u64) -> Health {
-        self.repair.reports.get(&peer).map_or(Health::Intact, HealthReport::health)
+        self.reports.get(&peer).map_or(Health::Intact, HealthReport::health)
     }
 
-    /// Returns whether a peer that has agreed to hibernate still counts as under repair. No such peer agrees, so its
-    /// later report was lost or overtaken, and PD would see it as pending until the next heartbeats.
-    pub(super) fn has_outdated_health_report(&self) -> bool {
-        let mut agreed = self.hibernation.watches.iter().filter(|watch| watch.agreed.is_some());
-        self.is_leader() && agreed.any(|watch| matches!(self.health_of(watch.peer), Health::Impaired | Health::Corrupt))
+    /// Returns whether a follower has reported a backlog. It spares writes the clock of [`Replicas`].
+    pub(crate) fn has_backlogged_follower(&self) -> bool {
+        self.reports.values().any(|report| report.is_backlogged)
     }
 
+    /// Returns whether this follower takes no entries, in order to bound level 0. A merge source takes them: it is
+    /// repaired only after its RollbackMerge, and the backlog lasts until then.
+    pub(super) fn skips_for_backlog(&self, leader: Option<u64>, is_merging: bool) -> bool {
+        let is_needed = || leader.and_then(|id| self.reports.get(&id)).is_some_and(|report| report.needs_backlogged);
+        self.is_backlogged && !is_merging && !is_needed()
+    }
+}
+
+impl Sparse<PeerRepair> {
+    /// Records the report in the `extra_ctx` of a message. Keeps the earlier reports of the peers that pass
+    /// `keeps`. Returns whether it may have changed anything.
+    pub(super) fn record_report(&mut self, keeps: impl Fn(u64) -> bool, from: u64, context: &Bytes) -> bool {
+        let report = HealthReport::decode(&context[..]).ok().filter(|report| *report != HealthReport::default());
+        if report.is_none() && self.reports.is_empty() {
+            return false;
+        }
+        self.reports.retain(|id, _| *id != from && keeps(*id));
+        self.reports.extend(report.map(|report| (from, report)));
+        true
+    }
+}
+
+impl Replicas<'_> {
     /// Returns whether this leader is corrupt, and another replica may have the data that it lacks.
     pub(crate) fn depends_on_other_copies(&self) -> bool {
         let mut others = self.meta.region.peers.iter().filter(|other| other.id != self.meta.peer.id);
-        self.repair.data_health == Health::Corrupt && others.any(|other| self.health_of(other.id) != Health::Corrupt)
+        self.repair.data_health == Health::Corrupt
+            && others.any(|other| self.repair.health_of(other.id) != Health::Corrupt)
     }
 
     /// Appends this peer's report to the `extra_ctx` of a message.
     pub(super) fn with_health_report(&self, context: Bytes) -> Bytes {
-        let health = self.health();
+        let health = self.health;
         if health == Health::Intact && self.repair.reports.is_empty() {
             return context;
         }
@@ -102,28 +122,14 @@ impl PeerState {
         [&context[..], &report.encode_to_vec()].concat().into()
     }
 
-    /// Records the report in the `extra_ctx` of a message. A leader tells PD of a change at once.
-    pub(crate) fn record_health(&mut self, ctx: &ShardContext, from: u64, context: &Bytes) {
-        let report = HealthReport::decode(&context[..]).ok().filter(|report| *report != HealthReport::default());
-        if report.is_none() && self.repair.reports.is_empty() {
-            return;
-        }
-        let (is_leader, peers) = (self.is_leader(), &self.meta.region.peers);
-        self.repair.reports.retain(|id, _| is_leader && *id != from && peers.iter().any(|peer| peer.id == *id));
-        self.repair.reports.extend(report.map(|report| (from, report)));
-        if is_leader {
-            self.report_if_pending_changed(ctx);
-        }
-    }
-
     /// Returns a leader's initialized followers that have responded recently.
     pub(super) fn responsive_followers(&self) -> impl Iterator<Item = u64> {
         let initialized = self.raft.followers().into_iter().filter(|(_, matched)| *matched > 0).map(|(id, _)| id.0);
-        initialized.filter(|id| self.replication.contacts.seen_within(*id, executor::now(), SILENCE_MAX))
+        initialized.filter(|id| self.replication.contacts.seen_within(*id, self.now, SILENCE_MAX))
     }
 
     fn followers_with(&self, health: Health) -> Vec<u64> {
-        self.responsive_followers().filter(|id| self.health_of(*id) == health).collect()
+        self.responsive_followers().filter(|id| self.repair.health_of(*id) == health).collect()
     }
 
     fn leader_report(&self) -> Option<&HealthReport> {
@@ -131,19 +137,20 @@ impl PeerState {
     }
 
     fn health_by_id(&self, peer: u64) -> Health {
-        if peer == self.meta.peer.id { self.health() } else { self.health_of(peer) }
+        if peer == self.meta.peer.id { self.health } else { self.repair.health_of(peer) }
     }
 
     /// Orders the peers as leaders, from best to worst.
     pub(super) fn leader_rank(&self, peer: u64) -> (bool, bool, Health) {
         let health = self.health_by_id(peer);
-        (health == Health::Blocked, self.is_outvoted(peer), health)
+        (health == Health::Blocked, self.consistency.is_outvoted(peer), health)
     }
 
     /// Returns whether the leadership may pass between these peers. A merge source serves no requests, and its merge may
     /// depend on a particular leader.
     pub(super) fn is_sound_transfer(&self, from: u64, to: u64) -> bool {
-        (self.health_by_id(to) == Health::Intact && (self.is_outvoted(from) || !self.is_outvoted(to)))
+        (self.health_by_id(to) == Health::Intact
+            && (self.consistency.is_outvoted(from) || !self.consistency.is_outvoted(to)))
             || self.leader_rank(to) < self.leader_rank(from)
             || self.meta.merge.is_some()
     }
@@ -159,7 +166,7 @@ impl PeerState {
     /// Returns whether this leader can transfer its leadership to `to` now.
     pub(crate) fn can_transfer_to(&self, ctx: &ShardContext, to: PeerId) -> bool {
         // Retries at a multiple of the election timeout could otherwise all follow a quorum check.
-        let has_just_responded = self.replication.contacts.seen_within(to.0, executor::now(), 2 * ctx.config.tick)
+        let has_just_responded = self.replication.contacts.seen_within(to.0, self.now, 2 * ctx.config.tick)
             && !ctx.config.is_injected(InjectedBug::QuorumCheckDropsTransfer);
         let can_take_over =
             if has_just_responded { self.raft.can_transfer_if_active(to) } else { self.raft.can_transfer_to(to) };
@@ -201,25 +208,17 @@ impl PeerState {
     pub(crate) fn needs_backlogged_followers(&self) -> bool {
         let is_backlogged = |id| self.repair.reports.get(&id).is_some_and(|report| report.is_backlogged);
         let keeps_up = |id| !is_backlogged(id) && self.responsive_followers().any(|other| other == id);
-        self.repair.reports.values().any(|report| report.is_backlogged)
+        self.repair.has_backlogged_follower()
             && self.is_leader()
             && !is_quorum(&self.meta.region, |id| id == self.meta.peer.id || keeps_up(id))
-    }
-
-    /// Returns whether this follower takes no entries, in order to bound level 0. A merge source takes them: it is
-    /// repaired only after its RollbackMerge, and the backlog lasts until then.
-    pub(crate) fn skips_for_backlog(&self) -> bool {
-        self.repair.is_backlogged
-            && !self.is_merging()
-            && !self.leader_report().is_some_and(|report| report.needs_backlogged)
     }
 
     /// Returns whether PD is to see `follower` as pending, and so give it no leadership. PD replaces a lost peer only
     /// if a quorum is not pending, so an impaired follower does not count while another is silent.
     pub(super) fn is_pending_repair(&self, ctx: &ShardContext, follower: u64) -> bool {
-        let is_pending = match self.health_of(follower) {
+        let is_pending = match self.repair.health_of(follower) {
             Health::Intact | Health::Blocked => false,
-            Health::Impaired => !self.replication.contacts.is_any_silent(SILENCE_MAX),
+            Health::Impaired => !self.replication.contacts.is_any_silent(self.now, SILENCE_MAX),
             Health::Corrupt => true,
         };
         is_pending && !ctx.config.is_injected(InjectedBug::CorruptPeerLeads)
@@ -232,7 +231,7 @@ mod tests {
     use proto::metapb;
 
     use super::*;
-    use crate::peer::{PeerMeta, Phase};
+    use crate::peer::{PeerMeta, PeerState, Phase};
     use crate::types::ShardConfig;
 
     #[test]
@@ -269,9 +268,9 @@ mod tests {
             let mut peer = PeerState::new(meta, raft, Phase::Serving);
             peer.repair.is_backlogged = true;
             peer.meta.merge = Some(Box::default());
-            assert!(!peer.skips_for_backlog());
+            assert!(!peer.repair.skips_for_backlog(None, peer.is_merging()));
             peer.meta.merge = None;
-            assert!(peer.skips_for_backlog());
+            assert!(peer.repair.skips_for_backlog(None, peer.is_merging()));
         };
         let sim = Sim::new(0, SimConfig::default());
         sim.block_on(sim.add_node("node", [10, 0, 0, 1].into()), scenario, Duration::from_secs(1)).expect("no timeout");

@@ -15,15 +15,17 @@ use std::cell::Cell;
 use std::num::NonZeroU64;
 
 use base::{Instant, PeerId, StoreId};
+use proto::metapb;
 use raftstore::Input as RaftInput;
 
 use crate::beacon::{Links, RemoteShard, Session};
 use crate::context::ShardContext;
 use crate::peer::agreement::Offer;
 use crate::peer::cut_off::CutOff;
-use crate::peer::force::Force;
+use crate::peer::messages::Contacts;
+use crate::peer::meta::PeerMeta;
 use crate::peer::quorum::is_quorum;
-use crate::peer::state::{PeerState, Phase};
+use crate::peer::state::{Replication, RoleState};
 use crate::types::InjectedBug;
 
 /// A region hibernates after this many election timeouts without activity.
@@ -146,105 +148,112 @@ impl Hibernation {
     pub(crate) fn hear_leader(&mut self) {
         (self.offer, self.unheard_leader) = (None, None);
     }
+
+    /// Returns whether the write that has woken this leader is recent. A heartbeat could not commit it yet.
+    pub(crate) fn has_just_woken(&self, ctx: &ShardContext, now: Instant) -> bool {
+        self.is_offering && now.since(self.woken_at) < ctx.config.tick / 2
+    }
+
+    /// Returns the followers that hibernate with this leader and are live, with their stores.
+    pub(crate) fn live_followers(&self, links: &Links) -> Vec<(PeerId, StoreId)> {
+        let live = self.watches.iter().filter(|watch| watch.is_live(links));
+        live.map(|watch| (PeerId(watch.peer), watch.store)).collect()
+    }
+
+    /// Counts the beacons of a sleeping leader's followers as messages from them.
+    pub(super) fn credit_beacons(&self, contacts: &mut Contacts, links: &Links, now: Instant) {
+        for watch in self.watches.iter().filter(|watch| watch.agreed.is_some()) {
+            // After a new session, the follower is neither known to be up nor to be down.
+            contacts.credit(watch.peer, watch.same_session(links).map(|shard| shard.last_seen(now)));
+        }
+    }
 }
 
-impl PeerState {
-    /// Runs before the tick of a peer that is awake, and may put it to sleep. `has_backlog`: other peers are queued.
-    pub(crate) fn tick_hibernation(&mut self, ctx: &ShardContext, has_backlog: bool) {
-        self.lease.age();
-        self.review_unheard_leader(ctx);
-        self.review_promise(ctx);
-        let last_index = self.raft.last_index();
+/// What the rest of a peer is doing, as far as its hibernation depends on it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Work {
+    /// Proposals wait for their entries.
+    pub(super) has_proposals: bool,
+    /// Something else needs ticks, such as a merge, an import or a repair.
+    pub(super) has_other: bool,
+    /// The peer serves reads under its lease.
+    pub(super) has_reads: bool,
+    /// Neither Raft nor the lease waits for anything.
+    pub(super) is_quiescent: bool,
+    pub(super) can_serve: bool,
+    /// An unsafe recovery acts on the peer.
+    pub(super) is_forced: bool,
+}
+
+impl Work {
+    pub(super) fn is_busy(self) -> bool {
+        self.has_proposals || self.has_other || self.has_reads
+    }
+}
+
+/// Decides at `now` whether a peer sleeps. It borrows only the parts that it needs, and learns of the others as [`Work`].
+pub(crate) struct Hibernator<'a> {
+    pub(super) ctx: &'a ShardContext,
+    pub(super) hibernation: &'a mut Hibernation,
+    pub(super) raft: &'a mut raftstore::Peer,
+    pub(super) role: &'a mut RoleState,
+    pub(super) replication: &'a mut Replication,
+    pub(super) meta: &'a PeerMeta,
+    pub(super) now: Instant,
+}
+
+impl Hibernator<'_> {
+    pub(super) fn is_leader(&self) -> bool {
+        self.role.leader == Some(self.meta.peer.id)
+    }
+
+    pub(super) fn leader_peer(&self) -> Option<metapb::Peer> {
+        self.meta.region.peers.iter().find(|peer| Some(peer.id) == self.role.leader).copied()
+    }
+
+    /// Counts a tick of a peer that is awake, and returns whether it is to hibernate. `has_backlog`: others are queued.
+    pub(super) fn tick(&mut self, work: Work, has_backlog: bool) -> bool {
+        let (config, last_index) = (&self.ctx.config, self.raft.last_index());
         let entries = std::mem::replace(&mut self.hibernation.last_index, last_index).abs_diff(last_index);
-        if entries > CALM_ENTRIES_MAX || self.lease.is_in_use() || self.has_work_besides_proposals() {
+        if entries > CALM_ENTRIES_MAX || work.has_reads || work.has_other {
             self.hibernation.postpone();
-        } else if entries > 0 || self.has_work() {
+        } else if entries > 0 || work.has_proposals {
             self.hibernation.restart_idle_period();
         }
         self.hibernation.calm_ticks = self.hibernation.calm_ticks.saturating_add(1);
         self.hibernation.idle_ticks = self.hibernation.idle_ticks.saturating_add(1);
-        let idle_timeouts = self.hibernation.idle_ticks / ctx.config.raft.election_ticks;
-        self.tick_backoff(ctx);
+        let idle_timeouts = self.hibernation.idle_ticks / config.raft.election_ticks;
+        self.tick_backoff(work.is_forced);
         // A learner never campaigns, so it would otherwise call a lost leader on every tick.
-        let is_call_due = self.hibernation.idle_ticks.is_multiple_of(self.backoff_ticks(ctx) + 1);
+        let is_call_due = self.hibernation.idle_ticks.is_multiple_of(self.hibernation.backoff_ticks(self.ctx) + 1);
         if self.hibernation.was_asked && is_call_due {
-            self.wake_silent_leader(ctx);
+            self.wake_silent_leader();
         }
         if self.role.leader.is_none() && has_backlog && idle_timeouts >= SEARCH_TIMEOUTS {
             self.hibernation.queue();
-        } else if ctx.config.hibernates && self.is_leader() {
-            let offer_ticks = OFFER_TICKS + ctx.config.distance_ticks(self.replication.round_trip);
-            self.hibernation.is_offering = self.is_calm(ctx) && self.hibernation.idle_ticks <= offer_ticks;
-            if self.hibernation.is_offering || idle_timeouts >= IDLE_TIMEOUTS {
-                self.seek_agreement(ctx);
-            }
+            false
+        } else if config.hibernates && self.is_leader() {
+            let offer_ticks = OFFER_TICKS + config.distance_ticks(self.replication.round_trip);
+            self.hibernation.is_offering = self.is_calm() && self.hibernation.idle_ticks <= offer_ticks;
+            (self.hibernation.is_offering || idle_timeouts >= IDLE_TIMEOUTS) && self.seek_agreement(work)
         } else {
-            self.follow_offer(ctx);
+            self.follow_offer(work)
         }
     }
 
-    /// Returns whether this replicated region has had nothing but occasional data writes for an idle period.
-    fn is_calm(&self, ctx: &ShardContext) -> bool {
-        self.hibernation.calm_ticks >= IDLE_TIMEOUTS * ctx.config.raft.election_ticks
-            && self.meta.region.peers.len() > 1
-            && ctx.resources.version_gate.may_send(proto::Level::V0_3)
-    }
-
-    /// Returns whether the write that has just woken this leader is in flight. A heartbeat could not commit it yet.
-    pub(crate) fn delays_heartbeat(&self, ctx: &ShardContext) -> bool {
-        self.hibernation.is_offering
-            && !self.proposals.waiting.is_empty()
-            && executor::now().since(self.hibernation.woken_at) < ctx.config.tick / 2
-    }
-
-    /// Returns whether the peer has work, or serves reads under its lease.
-    pub(super) fn is_busy(&self) -> bool {
-        self.lease.is_in_use() || self.has_work()
-    }
-
-    /// Returns whether the peer hibernates although it needs ticks. `PeersMut` queues such a peer.
-    pub(crate) fn hibernates_with_work(&self) -> bool {
-        self.hibernation.state == Wakefulness::Hibernating && self.has_work()
-    }
-
-    /// Returns whether the peer has work that needs ticks. This must depend on no state that changes behind `&self`.
-    fn has_work(&self) -> bool {
-        !self.proposals.waiting.is_empty() || self.has_work_besides_proposals()
-    }
-
-    fn has_work_besides_proposals(&self) -> bool {
-        let now = executor::now();
-        self.phase != Phase::Serving
-            || self.is_merging()
-            || !self.merging.parked.is_empty()
-            || self.imports.paused.is_some()
-            || self.repair.waits_until.is_some()
-            || (self.is_under_repair() && self.meta.region.peers.len() > 1)
-            || self.has_outdated_health_report()
-            || (self.is_leader() && self.must_not_lead())
-            || self.removal.pending_remove
-            || !self.removal.conf_change_durable
-            || self.force != Force::Off
-            || self.role.reclaim_ticks > 0
-            || self.has_hash_mismatch()
-            || self.migration.permits.is_any_granted(now)
-            || self.replication.snapshots.values().any(|until| now < *until)
-    }
-
-    /// Stops the ticks, and frees the memory that only an active peer needs.
-    pub(super) fn hibernate(&mut self, ctx: &ShardContext) {
+    /// Stops the ticks.
+    pub(super) fn fall_asleep(&mut self) {
+        assert!(self.is_leader() || self.hibernation.watches.len() == 1, "a sleeping follower watches its leader");
         self.hibernation.state = Wakefulness::Hibernating;
         self.hibernation.unheard_leader = None;
         self.hibernation.watches.shrink_to_fit();
-        self.mark_live_followers(&ctx.links());
-        self.raft.release_memory();
-        self.raft.share_region(&self.meta.region);
-        self.consistency.hash_checkpoints = Default::default();
-        // An emptied map keeps its last node.
-        self.proposals.waiting = Default::default();
-        self.replication.snapshots = Default::default();
-        self.clear_hash_reports();
-        self.release_unused_state();
+        self.mark_live_followers(&self.ctx.links());
+    }
+
+    /// Returns whether this replicated region has had nothing but occasional data writes for an idle period.
+    fn is_calm(&self) -> bool {
+        self.hibernation.calm_ticks >= IDLE_TIMEOUTS * self.ctx.config.raft.election_ticks
+            && self.meta.region.peers.len() > 1
     }
 
     /// Tells Raft which followers could take over the leadership.
@@ -255,20 +264,20 @@ impl PeerState {
     }
 
     /// Queues a hibernating peer if the changed `links` require that, or takes it off the queue if they no longer do.
-    pub(crate) fn review_links(&mut self, ctx: &ShardContext, links: &Links) {
-        let Hibernation { state, is_queued_for_links, .. } = self.hibernation;
+    pub(crate) fn review_links(&mut self, links: &Links) {
+        let Hibernation { state, is_queued_for_links, .. } = *self.hibernation;
         if state == Wakefulness::Hibernating || (state == Wakefulness::Queued && is_queued_for_links) {
-            let must_wake = self.must_wake_for(ctx, links);
+            let must_wake = self.must_wake_for(links);
             self.hibernation.state = if must_wake { Wakefulness::Queued } else { Wakefulness::Hibernating };
             self.hibernation.is_queued_for_links = must_wake;
         }
     }
 
     /// Returns whether a sleeping peer must wake up. A leader sleeps through the loss of a minority.
-    fn must_wake_for(&mut self, ctx: &ShardContext, links: &Links) -> bool {
+    fn must_wake_for(&mut self, links: &Links) -> bool {
         if !self.is_leader() {
             let is_lost = !self.hibernation.watches.iter().all(|leader| leader.is_live(links));
-            return is_lost && !ctx.config.is_injected(InjectedBug::HibernationIgnoresLostLeader);
+            return is_lost && !self.ctx.config.is_injected(InjectedBug::HibernationIgnoresLostLeader);
         }
         self.mark_live_followers(links);
         self.hibernation.watches.iter().any(|watch| watch.has_returned(links)) || !self.has_live_quorum(links)
@@ -279,33 +288,18 @@ impl PeerState {
         is_quorum(&self.meta.region, |id| id == self.meta.peer.id || is_live(id))
     }
 
-    /// Returns the followers that hibernate with this leader and are live, with their stores.
-    pub(crate) fn live_followers(&self, links: &Links) -> Vec<(PeerId, StoreId)> {
-        let live = self.hibernation.watches.iter().filter(|watch| watch.is_live(links));
-        live.map(|watch| (PeerId(watch.peer), watch.store)).collect()
-    }
-
-    /// Counts the beacons of a sleeping leader's followers as messages from them.
-    pub(super) fn credit_beacons(&mut self, links: &Links) {
-        let now = executor::now();
-        for watch in self.hibernation.watches.iter().filter(|watch| watch.agreed.is_some()) {
-            // After a new session, the follower is neither known to be up nor to be down.
-            self.replication.contacts.credit(watch.peer, watch.same_session(links).map(|shard| shard.last_seen(now)));
-        }
-    }
-
     /// Resumes the ticks of a sleeping peer. Returns whether its leader has been silent for an election timeout.
-    pub(crate) fn wake(&mut self, ctx: &ShardContext) -> bool {
-        let (links, now) = (ctx.links(), executor::now());
+    pub(super) fn wake(&mut self) -> bool {
+        let (links, now) = (self.ctx.links(), self.now);
         let mut silent_ticks = 0;
         if self.is_leader() {
-            self.credit_beacons(&links);
+            self.hibernation.credit_beacons(&mut self.replication.contacts, &links, now);
         } else {
             let (leader, heard_at) = (self.hibernation.watches.first().copied(), self.role.leader_seen_at);
-            silent_ticks = leader_silence(ctx, &links, leader, heard_at);
+            silent_ticks = leader_silence(self.ctx, &links, leader, heard_at);
             self.hibernation.unheard_leader =
                 leader.filter(|leader| leader.is_live(&links)).map(|leader| Box::new((leader, heard_at)));
-            self.wake_silent_leader(ctx);
+            self.wake_silent_leader();
             if let Some(shard) = leader.and_then(|leader| leader.shard(&links)) {
                 // The leader was not missing while its shard was live. A later time only delays votes.
                 self.role.leader_seen_at = self.role.leader_seen_at.max(shard.last_seen(now));
@@ -314,18 +308,18 @@ impl PeerState {
         self.raft.handle(RaftInput::Resume { silent_ticks });
         (self.hibernation.state, self.hibernation.woken_at) = (Wakefulness::Awake, now);
         self.hibernation.postpone();
-        self.review_promise(ctx);
-        silent_ticks >= ctx.config.raft.election_ticks + ctx.config.raft.election_delay_ticks && self.may_vote(now)
+        silent_ticks >= self.ctx.config.raft.election_ticks + self.ctx.config.raft.election_delay_ticks
     }
 
     /// Makes up for missed ticks if the leader turns out to have been lost when this follower woke. Beacons show a hung
     /// shard as live for an election timeout, which would otherwise start again.
-    fn review_unheard_leader(&mut self, ctx: &ShardContext) {
+    pub(super) fn review_unheard_leader(&mut self) {
         let Some(&(leader, heard_at)) = self.hibernation.unheard_leader.as_deref() else { return };
-        let links = ctx.links();
-        if !leader.is_live(&links) && executor::now() >= self.role.no_vote_until {
+        let links = self.ctx.links();
+        if !leader.is_live(&links) && self.now >= self.role.no_vote_until {
             self.hibernation.unheard_leader = None;
-            self.raft.handle(RaftInput::Resume { silent_ticks: leader_silence(ctx, &links, Some(leader), heard_at) });
+            self.raft
+                .handle(RaftInput::Resume { silent_ticks: leader_silence(self.ctx, &links, Some(leader), heard_at) });
         }
     }
 }

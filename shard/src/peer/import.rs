@@ -80,11 +80,6 @@ impl PeerState {
         self.imports.paused.is_some() || self.imports.has_proposed_after(self.raft.term(), self.meta.applied_index)
     }
 
-    /// Returns whether the peer has applied or skipped an import, and waits for the flush that makes this durable.
-    pub(crate) fn has_unflushed_import(&self) -> bool {
-        self.imports.paused.as_ref().is_some_and(|paused| paused.committed.entry.index <= self.meta.applied_index)
-    }
-
     /// Returns whether this leader's log has no unfinished import, which may delete the files of a new one, and no
     /// unapplied conf change, which may add a peer that has no files or cannot even decode the entry.
     pub(crate) fn is_ready_for_import(&self) -> bool {
@@ -97,5 +92,12 @@ impl PeerState {
             && self.raft.term() == proposal.term
             && epoch_of(&self.meta.region) == proposal.epoch
             && !self.imports.has_proposed_after(proposal.term, proposal.after)
+    }
+}
+
+impl PeerImports {
+    /// Returns whether the peer has applied or skipped an import, and waits for the flush that makes this durable.
+    pub(crate) fn has_unflushed(&self, applied_index: u64) -> bool {
+        self.paused.as_ref().is_some_and(|paused| paused.committed.entry.index <= applied_index)
     }
 }

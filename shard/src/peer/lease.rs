@@ -346,7 +346,8 @@ impl PeerState {
             self.lease.start.set(lease_time(ctx));
         }
         let now = executor::now();
-        let interval = (RESEND_TICKS + self.backoff_ticks(ctx)) * ctx.config.tick + 2 * self.replication.round_trip;
+        let interval =
+            (RESEND_TICKS + self.hibernation.backoff_ticks(ctx)) * ctx.config.tick + 2 * self.replication.round_trip;
         let is_follower = !self.is_leader();
         if let Some(request) = self.lease.reads.pending.as_mut()
             && is_follower

@@ -15,6 +15,7 @@ use raftstore::eraftpb::{Message, MessageType};
 use crate::context::{ShardContext, ShardEvent};
 use crate::peer::quorum::is_quorum;
 use crate::peer::state::PeerState;
+use crate::peer::state::RoleState;
 use crate::types::InjectedBug;
 
 /// The `extra_ctx` with which a voter says that nothing is committed without it, as in a region with two voters.
@@ -51,11 +52,6 @@ pub(crate) fn assert_loss_is_expected(ctx: &ShardContext, region: RegionId, hear
 }
 
 impl PeerState {
-    /// Returns whether this peer takes no part in elections.
-    pub(crate) fn abstains(&self, ctx: &ShardContext) -> bool {
-        ctx.resources.log_loss.is_open() && !self.role.has_caught_up.get()
-    }
-
     /// Returns whether this peer is the sole voter only by files that have lost entries. It must not elect itself, because
     /// the region may have gained voters. Otherwise writes are gone, which only an administrator may accept.
     pub(crate) fn is_doubtful_sole_voter(&self) -> bool {
@@ -70,7 +66,7 @@ impl PeerState {
     /// Returns the `extra_ctx` of this peer's votes and requests for them.
     pub(super) fn vote_context(&self, ctx: &ShardContext) -> Bytes {
         let is_needed = !is_quorum(&self.meta.region, |id| id != self.meta.peer.id);
-        let has_all = is_needed && !self.abstains(ctx) && !self.raft.may_change_voters();
+        let has_all = is_needed && !self.role.abstains(ctx) && !self.raft.may_change_voters();
         if has_all { Bytes::from_static(HAS_ALL_COMMITTED) } else { Bytes::new() }
     }
 
@@ -83,7 +79,7 @@ impl PeerState {
         if heartbeat.commit > self.raft.last_index() || heartbeat.term > self.raft.term() {
             assert_loss_is_expected(ctx, self.meta.region_id(), heartbeat);
             self.role.has_caught_up.set(false);
-        } else if !self.abstains(ctx) || heartbeat.term <= self.raft.last_term() {
+        } else if !self.role.abstains(ctx) || heartbeat.term <= self.raft.last_term() {
             return;
         }
         // Without an entry of the leader's term, the log may have entries that the leader has since replaced.
@@ -102,5 +98,12 @@ impl PeerState {
             base::rare::reached("snapshot for lost entries");
             ctx.transport.send_raft(store, request);
         }
+    }
+}
+
+impl RoleState {
+    /// Returns whether this peer takes no part in elections.
+    pub(crate) fn abstains(&self, ctx: &ShardContext) -> bool {
+        ctx.resources.log_loss.is_open() && !self.has_caught_up.get()
     }
 }

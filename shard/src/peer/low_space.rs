@@ -2,7 +2,7 @@
 //!
 //! The other replicas may go on writing, so later deletes lie behind more entries than the disk can take. The follower
 //! therefore stops appending while it can still flush and compact, unless the quorum needs it. It asks for snapshots
-//! instead, and accepts one that is smaller than its data. Leaders up to 0.2.0 mark no snapshot as optional.
+//! instead, and accepts one that is smaller than its data.
 
 use std::time::Duration;
 
@@ -12,9 +12,8 @@ use proto::disk_usage;
 use proto::raft_serverpb::RaftMessage;
 use raftstore::eraftpb::Message;
 
-use crate::context::ShardContext;
 use crate::peer::quorum::is_quorum;
-use crate::peer::state::PeerState;
+use crate::peer::replicas::Replicas;
 use crate::shared::DiskUsage;
 
 /// The quorum needs the follower if the leader commits none of its entries for this long.
@@ -33,6 +32,12 @@ fn last_index(append: &Message) -> u64 {
     append.index.saturating_add(append.entries.len() as u64)
 }
 
+/// Returns the `extra_ctx` of an append from a leader whose log ends at `leader_index`.
+pub(super) fn append_context(append: &Message, leader_index: u64) -> Bytes {
+    let is_old = !append.entries.is_empty() && last_index(append) <= append.commit;
+    Bytes::from_static(if is_old && append.commit < leader_index { HAS_UNCOMMITTED } else { &[] })
+}
+
 #[derive(Default)]
 pub(crate) struct LowSpace {
     /// The commit index of a leader that has later entries, and since when it stands.
@@ -47,8 +52,7 @@ impl LowSpace {
         executor::now() >= stalled_until.max(self.appends_until).max(self.next_snapshot_request)
     }
 
-    fn is_needed(&mut self, append: &Message, context: &[u8]) -> bool {
-        let now = executor::now();
+    fn is_needed(&mut self, append: &Message, context: &[u8], now: Instant) -> bool {
         let since = self.stall.filter(|(commit, _)| *commit == append.commit).map_or(now, |(_, since)| since);
         let has_uncommitted = last_index(append) > append.commit || context == HAS_UNCOMMITTED;
         self.stall = has_uncommitted.then_some((append.commit, since));
@@ -57,39 +61,29 @@ impl LowSpace {
         }
         now < self.appends_until
     }
-}
 
-impl PeerState {
-    /// Returns the `extra_ctx` of a leader's append.
-    pub(super) fn append_context(&self, append: &Message) -> Bytes {
-        let is_old = !append.entries.is_empty() && last_index(append) <= append.commit;
-        Bytes::from_static(if is_old && append.commit < self.raft.last_index() { HAS_UNCOMMITTED } else { &[] })
+    /// Returns whether a follower whose disk has refused `append` takes it all the same.
+    pub(super) fn takes(&mut self, append: &Message, envelope: &RaftMessage, disk: DiskUsage, now: Instant) -> bool {
+        // The newest entries of a leader that is full itself are mostly deletes.
+        let frees_space = envelope.disk_usage() != disk_usage::DiskUsage::Normal && last_index(append) >= append.commit;
+        disk < DiskUsage::Exhausted && (frees_space || self.is_needed(append, &envelope.extra_ctx, now))
     }
 
+    /// Returns whether a follower that drops appends may request a snapshot now.
+    pub(super) fn take_snapshot_request(&mut self, now: Instant) -> bool {
+        let is_due = now >= self.next_snapshot_request;
+        if is_due {
+            self.next_snapshot_request = now + REQUEST_PAUSE;
+        }
+        is_due
+    }
+}
+
+impl Replicas<'_> {
     /// Returns whether this peer leads, and has a quorum without `follower` and without other snapshots.
     pub(crate) fn has_quorum_without(&self, follower: PeerId) -> bool {
         let has_log = |id| self.raft.matched(PeerId(id)).is_some_and(|matched| matched >= self.raft.truncated());
         let others: Vec<u64> = self.responsive_followers().filter(|id| *id != follower.0 && has_log(*id)).collect();
         self.is_leader() && is_quorum(&self.meta.region, |id| id == self.meta.peer.id || others.contains(&id))
-    }
-
-    /// Returns whether the peer drops `append` to save disk space, and requests a snapshot if one is due.
-    pub(crate) fn skips_for_space(&mut self, ctx: &ShardContext, append: &Message, envelope: &RaftMessage) -> bool {
-        let bytes = || append.entries.iter().map(|entry| entry.data.len()).sum();
-        if append.entries.is_empty() || ctx.resources.disk.admit_append(bytes) {
-            return false;
-        }
-        let (now, lags) = (executor::now(), append.commit > self.raft.last_index());
-        let state = &mut *self.replication.low_space;
-        // The newest entries of a leader that is full itself are mostly deletes.
-        let frees_space = envelope.disk_usage() != disk_usage::DiskUsage::Normal && last_index(append) >= append.commit;
-        if ctx.disk() < DiskUsage::Exhausted && (frees_space || state.is_needed(append, &envelope.extra_ctx)) {
-            return false;
-        }
-        if lags && ctx.disk() > DiskUsage::Normal && now >= state.next_snapshot_request {
-            state.next_snapshot_request = now + REQUEST_PAUSE;
-            self.snapshot_request().into_iter().for_each(|(store, request)| ctx.transport.send_raft(store, request));
-        }
-        true
     }
 }

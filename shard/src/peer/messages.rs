@@ -13,6 +13,8 @@ use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::ShardContext;
 use crate::peer::lost_log::is_vote_or_request;
+use crate::peer::low_space::append_context;
+use crate::peer::meta::PeerMeta;
 use crate::peer::state::PeerState;
 use crate::types::{InjectedBug, Outgoing, ReadyBatch, ShardConfig, add};
 
@@ -70,8 +72,19 @@ impl Contacts {
     }
 
     /// Returns whether the last message of some peer is older than `limit`.
-    pub(super) fn is_any_silent(&self, limit: std::time::Duration) -> bool {
-        self.last_seen.iter().any(|(_, seen)| executor::now().since(*seen) > limit)
+    pub(super) fn is_any_silent(&self, now: base::Instant, limit: std::time::Duration) -> bool {
+        self.last_seen.iter().any(|(_, seen)| now.since(*seen) > limit)
+    }
+
+    /// Prefetches the store addresses of new peers, and starts sending beacons to their stores.
+    pub(crate) fn prefetch_addresses(&mut self, ctx: &ShardContext, meta: &PeerMeta) {
+        let conf_ver = meta.conf_ver();
+        if std::mem::replace(&mut self.prefetched_conf_ver, conf_ver) != conf_ver {
+            for other in meta.region.peers.iter().filter(|other| other.store_id != ctx.store.0) {
+                ctx.transport.prefetch_address(StoreId(other.store_id));
+                ctx.resources.liveness.add_store(StoreId(other.store_id));
+            }
+        }
     }
 
     /// Resets the arrival times after a leader change.
@@ -107,10 +120,10 @@ impl PeerState {
             end_key,
             extra_ctx: match message.msg_type() {
                 MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => {
-                    self.with_health_report(self.hash_report())
+                    self.replicas(executor::now()).with_health_report(self.hash_report())
                 }
-                MessageType::MsgAppend => self.append_context(message),
-                MessageType::MsgTimeoutNow => self.with_health_report(Bytes::new()),
+                MessageType::MsgAppend => append_context(message, self.raft.last_index()),
+                MessageType::MsgTimeoutNow => self.replicas(executor::now()).with_health_report(Bytes::new()),
                 _ => Bytes::new(),
             },
             ..Default::default()
@@ -140,18 +153,6 @@ impl PeerState {
         })
     }
 
-    /// Builds the message that tells a removed peer to destroy itself.
-    pub(crate) fn tombstone_message(&self, to: metapb::Peer) -> raft_serverpb::RaftMessage {
-        raft_serverpb::RaftMessage {
-            region_id: self.meta.region.id,
-            from_peer: Some(self.meta.peer),
-            to_peer: Some(to),
-            region_epoch: self.meta.region.region_epoch,
-            is_tombstone: true,
-            ..Default::default()
-        }
-    }
-
     /// Sends messages of this peer, immediately or after the turn's log write.
     pub(crate) fn send_messages(
         &self,
@@ -179,17 +180,6 @@ impl PeerState {
         }
     }
 
-    /// Prefetches the store addresses of new peers, and starts sending beacons to their stores.
-    pub(crate) fn prefetch_addresses(&mut self, ctx: &ShardContext) {
-        let conf_ver = self.meta.conf_ver();
-        if std::mem::replace(&mut self.replication.contacts.prefetched_conf_ver, conf_ver) != conf_ver {
-            for other in self.meta.region.peers.iter().filter(|other| other.store_id != ctx.store.0) {
-                ctx.transport.prefetch_address(StoreId(other.store_id));
-                ctx.resources.liveness.add_store(StoreId(other.store_id));
-            }
-        }
-    }
-
     /// Counts down `reclaim_ticks`. At zero, asks the leader to transfer the leadership to this peer.
     pub(crate) fn tick_reclaim(&mut self, ctx: &ShardContext) {
         self.role.reclaim_ticks -= 1;
@@ -209,7 +199,7 @@ impl PeerState {
 
     /// Ticks a peer that is or may be removed, which probes the others once per election timeout and backoff.
     pub(crate) fn tick_removal(&mut self, ctx: &ShardContext) {
-        let pause = ctx.config.raft.election_ticks + self.backoff_ticks(ctx);
+        let pause = ctx.config.raft.election_ticks + self.hibernation.backoff_ticks(ctx);
         self.removal.removal_probe_ticks = self.removal.removal_probe_ticks.saturating_sub(1).min(pause);
         if self.removal.removal_probe_ticks > 0 {
             return;
@@ -240,7 +230,7 @@ impl PeerState {
 
 /// Returns whether an injected bug sends this message before it is durable.
 fn is_sent_early(config: &ShardConfig, kind: MessageType) -> bool {
-    match config.injected_bug {
+    match config.testing.injected_bug {
         Some(InjectedBug::AckBeforeSync) => kind == MessageType::MsgAppendResponse,
         Some(InjectedBug::VoteBeforePersist) => kind == MessageType::MsgRequestVoteResponse,
         _ => false,
@@ -256,5 +246,19 @@ pub fn merged_response(envelope: &raft_serverpb::RaftMessage, target: &metapb::R
         region_epoch: envelope.region_epoch,
         merge_target: Some(target.clone()),
         ..Default::default()
+    }
+}
+
+impl PeerMeta {
+    /// Builds the message that tells a removed peer to destroy itself.
+    pub(crate) fn tombstone_message(&self, to: metapb::Peer) -> raft_serverpb::RaftMessage {
+        raft_serverpb::RaftMessage {
+            region_id: self.region.id,
+            from_peer: Some(self.peer),
+            to_peer: Some(to),
+            region_epoch: self.region.region_epoch,
+            is_tombstone: true,
+            ..Default::default()
+        }
     }
 }

@@ -22,7 +22,7 @@ use futures_channel::oneshot;
 use proto::{metapb, raft_serverpb};
 
 use crate::context::ShardContext;
-use crate::peer::quorum::keeps_quorum;
+use crate::peer::meta::PeerMeta;
 use crate::peer::state::{PeerState, Phase};
 use crate::types::{RegionError, add};
 
@@ -91,33 +91,6 @@ impl MigrationPermits {
 }
 
 impl PeerState {
-    /// Returns whether this leader keeps a quorum while `peer_id` migrates. With two voters neither can be spared, so
-    /// one may migrate if both are available, and writes wait meanwhile.
-    fn can_spare(&self, peer_id: u64, now: Instant) -> bool {
-        let is_available = |id: u64| !self.migration.permits.is_granted(id, now);
-        let has_two_voters = raftstore::conf_state(&self.meta.region).voters.len() == 2;
-        self.is_leader()
-            && keeps_quorum(self, &self.meta.region, |id| is_available(id) && (has_two_voters || id != peer_id))
-    }
-
-    /// Returns whether this leader could migrate after transferring its leadership.
-    pub(crate) fn can_spare_itself(&self) -> bool {
-        self.can_spare(self.meta.peer.id, executor::now())
-    }
-
-    fn permit_message(&self, to: metapb::Peer, payload: PermitMessage) -> (StoreId, raft_serverpb::RaftMessage) {
-        let region = &self.meta.region;
-        let message = raft_serverpb::RaftMessage {
-            region_id: region.id,
-            from_peer: Some(self.meta.peer),
-            to_peer: Some(to),
-            region_epoch: region.region_epoch,
-            extra_ctx: payload.encode(),
-            ..Default::default()
-        };
-        (StoreId(to.store_id), message)
-    }
-
     /// Releases the peer's permit after its migration has finished or was cancelled.
     pub(crate) fn release_permit(&mut self, ctx: &ShardContext) {
         self.migration.permits.needs_release = true;
@@ -129,7 +102,7 @@ impl PeerState {
         if let Some(leader) = self.leader_peer().filter(|_| self.migration.permits.needs_release) {
             self.migration.permits.needs_release = false;
             if leader.id != self.meta.peer.id {
-                let (to, message) = self.permit_message(leader, PermitMessage::Release);
+                let (to, message) = self.meta.permit_message(leader, PermitMessage::Release);
                 ctx.transport.send_raft(to, message);
             }
         }
@@ -144,7 +117,7 @@ impl PeerState {
         let now = executor::now();
         match payload {
             PermitMessage::Request(id) => {
-                let granted = self.can_spare(from.id, now);
+                let granted = self.replicas(now).can_spare(from.id);
                 if granted {
                     self.migration.permits.granted.retain(|_, until| now < *until);
                     self.migration.permits.granted.insert(from.id, now + PERMIT_TTL);
@@ -152,7 +125,7 @@ impl PeerState {
                 let total = if granted { &ctx.metrics.leave_granted_total } else { &ctx.metrics.leave_refused_total };
                 add(total, 1);
                 tracing::debug!(region = self.meta.region.id, peer = %PeerId(from.id), granted, "migration permit requested");
-                let (to, message) = self.permit_message(from, PermitMessage::Response { id, granted });
+                let (to, message) = self.meta.permit_message(from, PermitMessage::Response { id, granted });
                 ctx.transport.send_raft(to, message);
             }
             PermitMessage::Response { id, granted } => {
@@ -170,9 +143,24 @@ impl PeerState {
         let leader = leader.ok_or(RegionError::NotLeader { region: self.meta.region_id(), leader: None })?;
         let (id, (sender, receiver)) = (executor::with_rng(base::Prng::next_u64), oneshot::channel());
         self.migration.permits.pending = Some((id, sender));
-        let (to, message) = self.permit_message(leader, PermitMessage::Request(id));
+        let (to, message) = self.meta.permit_message(leader, PermitMessage::Request(id));
         ctx.transport.send_raft(to, message);
         Ok(receiver)
+    }
+}
+
+impl PeerMeta {
+    fn permit_message(&self, to: metapb::Peer, payload: PermitMessage) -> (StoreId, raft_serverpb::RaftMessage) {
+        let region = &self.region;
+        let message = raft_serverpb::RaftMessage {
+            region_id: region.id,
+            from_peer: Some(self.peer),
+            to_peer: Some(to),
+            region_epoch: region.region_epoch,
+            extra_ctx: payload.encode(),
+            ..Default::default()
+        };
+        (StoreId(to.store_id), message)
     }
 }
 

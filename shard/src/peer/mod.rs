@@ -9,6 +9,7 @@ pub(crate) mod data_hash;
 pub(crate) mod force;
 mod health;
 pub(crate) mod hibernation;
+mod hibernation_steps;
 pub(crate) mod import;
 pub(crate) mod lag;
 pub(crate) mod lease;
@@ -22,6 +23,7 @@ mod promise;
 pub(crate) mod proposal;
 pub(crate) mod quorum;
 pub(crate) mod repair;
+mod replicas;
 pub(crate) mod report;
 mod sparse;
 pub(crate) mod state;
@@ -29,6 +31,7 @@ pub(crate) mod stats;
 pub(crate) mod undecided;
 mod verdict;
 
+pub(crate) use agreement::ticks_skipped_by;
 pub(crate) use apply_hash::{ApplyExtra, ApplyHash, fold_region, reported_hash_at, snapshot_hash_report};
 pub(crate) use checks::{RegionStatus, check_store, epoch_not_match};
 pub(crate) use force::Force;
@@ -40,7 +43,7 @@ pub(crate) use meta::{
     INITIAL_INDEX, PeerMeta, build_peer_record, erase_range, meta_from_record, range_of, with_own_keys,
 };
 pub(crate) use proposal::{Proposal, Replies, Responder, Retry, Waiter, WriteResponse, header};
-pub(crate) use quorum::{is_quorum, keeps_quorum};
+pub(crate) use quorum::is_quorum;
 pub(crate) use repair::backoff;
 pub(crate) use state::{Delta, PeerState, Phase};
 pub(crate) use stats::{DEAD_BYTES_MIN, Measured, PeerChecks, WriteStats};

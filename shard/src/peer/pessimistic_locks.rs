@@ -71,7 +71,7 @@ impl PeerState {
     pub(crate) fn accepts_memory_locks(&mut self) -> bool {
         let Some(until) = self.pessimistic_locks.suspended_until else { return true };
         // On a slow disk a split can outlast the suspension. The split would drop new locks in its children's ranges.
-        if executor::now() < until || self.has_pending_admin() {
+        if executor::now() < until || self.proposals.has_pending_admin() {
             return false;
         }
         self.pessimistic_locks.suspended_until = None;

@@ -10,8 +10,10 @@ use proto::metapb;
 use crate::beacon::PromiseRecord;
 use crate::beacon::cluster_time::LeaseTime;
 use crate::context::ShardContext;
+use crate::peer::agreement::ticks_skipped_by;
 use crate::peer::force::Force;
 use crate::peer::lease::no_vote_period;
+use crate::peer::state::RoleState;
 use crate::peer::state::{PeerState, Phase};
 use crate::types::InjectedBug;
 
@@ -35,15 +37,16 @@ impl PeerState {
     /// Withdraws the promise if its leader is deposed, or has been silent for half of an election timeout.
     pub(crate) fn review_promise(&mut self, ctx: &ShardContext) {
         let Some(promise) = &self.role.promise else { return };
+        let term = promise.record.term;
         let is_overdue = |skipped: u32| {
             2 * executor::now().since(self.role.leader_seen_at) >= ctx.config.election_timeout() * (1 + skipped)
         };
         let is_silent = 2 * self.raft.silent_ticks() >= ctx.config.raft.election_ticks
-            && Some(self.ticks_skipped_by_leader(ctx)).filter(|skipped| *skipped > 0).is_none_or(is_overdue);
+            && Some(ticks_skipped_by(self.leader_peer(), ctx)).filter(|skipped| *skipped > 0).is_none_or(is_overdue);
         if is_silent && self.hibernation.was_asked {
-            self.wake_leader(ctx);
+            self.hibernator(ctx, executor::now()).wake_leader();
         }
-        if is_silent || promise.record.term != self.raft.term() || self.raft.leader().is_none() || !self.may_promise() {
+        if is_silent || term != self.raft.term() || self.raft.leader().is_none() || !self.may_promise() {
             self.withdraw_promise(ctx);
         }
     }
@@ -61,11 +64,6 @@ impl PeerState {
         self.role.leader_seen_at = self.role.leader_seen_at.max(renewed_at);
         self.role.no_vote_until = self.role.no_vote_until.max(renewed_at + no_vote_period(&ctx.config));
         self.raft.limit_silent_ticks(ctx.config.ticks_in(executor::now().since(renewed_at)).saturating_add(1));
-    }
-
-    /// Returns whether no lease can rest on this peer's promise, or on its responses before a migration.
-    pub(crate) fn may_vote(&self, now: Instant) -> bool {
-        self.role.promise.is_none() && now >= self.role.no_vote_until
     }
 
     /// Returns the latest time from which the promises of a quorum support this leader's lease.
@@ -93,5 +91,12 @@ impl PeerState {
                 || ctx.config.is_injected(InjectedBug::PromisesWithoutQuorum)
         };
         starts.iter().map(|(_, start)| *start).filter(has_quorum).max_by_key(|start| start.clocks.boottime)
+    }
+}
+
+impl RoleState {
+    /// Returns whether no lease can rest on this peer's promise, or on its responses before a migration.
+    pub(crate) fn may_vote(&self, now: Instant) -> bool {
+        self.promise.is_none() && now >= self.no_vote_until
     }
 }

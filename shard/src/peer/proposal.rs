@@ -12,6 +12,7 @@ use raftstore::eraftpb::ConfChangeV2;
 
 use crate::peer::import::ImportProposal;
 use crate::peer::state::PeerState;
+use crate::peer::state::Proposals;
 use crate::types::RegionError;
 
 /// The payload of a proposal.
@@ -175,16 +176,16 @@ pub(crate) fn header(peer: &PeerState) -> command::Header {
     }
 }
 
-impl PeerState {
+impl Proposals {
     /// Records that the proposals since the previous log write became durable `at` that time.
     pub(crate) fn record_logged(&mut self, at: Instant) {
-        let newest_first = self.proposals.waiting.values_mut().rev();
+        let newest_first = self.waiting.values_mut().rev();
         newest_first.take_while(|waiter| waiter.logged.is_none()).for_each(|waiter| waiter.logged = Some(at));
     }
 
     /// Returns whether an admin command is proposed and not yet applied.
     pub(crate) fn has_pending_admin(&self) -> bool {
-        self.proposals.waiting.values().any(|waiter| waiter.is_admin)
+        self.waiting.values().any(|waiter| waiter.is_admin)
     }
 }
 

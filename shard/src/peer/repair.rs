@@ -120,7 +120,7 @@ impl PeerState {
     /// index, so it stops appending while it waits for one. It resumes if the quorum needs its acknowledgements.
     pub(crate) fn skips_for_repair(&mut self, append: &Message) -> bool {
         if self.repair.waits_until.is_none() {
-            return !append.entries.is_empty() && self.skips_for_backlog();
+            return !append.entries.is_empty() && self.repair.skips_for_backlog(self.role.leader, self.is_merging());
         }
         let (now, last) = (executor::now(), self.raft.last_index());
         let is_needed = append.index + append.entries.len() as u64 > last && append.commit <= last;

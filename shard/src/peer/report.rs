@@ -3,6 +3,7 @@
 use proto::metapb;
 
 use crate::context::{ShardContext, ShardEvent};
+use crate::peer::meta::PeerMeta;
 use crate::peer::state::{PeerState, Phase};
 use crate::types::{Load, PeerView, RegionDescription, RegionReport};
 
@@ -40,20 +41,12 @@ impl PeerState {
         }
     }
 
-    /// Returns the size to report to PD. 0 means unknown and prevents merges, so an unmeasured estimate is reported
-    /// only if it is too large for a merge.
-    pub(crate) fn reported_bytes(&self, ctx: &ShardContext) -> u64 {
-        let bytes = self.meta.approximate_bytes;
-        let is_known = self.meta.stats.measured_bytes.is_some() || bytes >= ctx.settings().region_split_bytes / 4;
-        if is_known { bytes.max(1) } else { 0 }
-    }
-
     /// Builds the region's report to PD, and resets the traffic counters.
     pub(crate) fn take_report(&mut self, ctx: &ShardContext) -> RegionReport {
-        let (shard, approximate_bytes) = (ctx.id, self.reported_bytes(ctx));
+        let (shard, approximate_bytes) = (ctx.id, self.meta.reported_bytes(ctx));
         // First, because it counts the beacons of a sleeping leader's followers.
         let down = self.down_peers(ctx);
-        let pending = self.pending_peers(ctx);
+        let pending = self.replicas(executor::now()).pending_peers(ctx);
         self.role.reported_pending = u16::try_from(pending.len()).unwrap_or(u16::MAX);
         let traffic = std::mem::replace(&mut self.activity.traffic, Traffic::start());
         let metrics = ctx.metrics.raft();
@@ -83,7 +76,7 @@ impl PeerState {
     /// Returns the followers that are down, each with the seconds since its last message.
     fn down_peers(&mut self, ctx: &ShardContext) -> Vec<(metapb::Peer, u64)> {
         if !self.hibernation.is_awake() {
-            self.credit_beacons(&ctx.links());
+            self.hibernation.credit_beacons(&mut self.replication.contacts, &ctx.links(), executor::now());
         }
         let now = executor::now();
         let others = self.meta.region.peers.iter().filter(|peer| peer.id != self.meta.peer.id);
@@ -106,8 +99,6 @@ impl PeerState {
             applied_index: self.meta.applied_index,
             chain: self.meta.apply_hash.to_string(),
             diverged: self.phase == Phase::Diverged,
-            hashed: self.consistency.hashed.as_deref().cloned(),
-            hashing: self.consistency.hashing,
             approximate_bytes: self.meta.approximate_bytes,
             approximate_keys: self.meta.approximate_keys,
             moves: self.meta.migration_number,
@@ -131,4 +122,14 @@ impl PeerState {
 /// Upper-case hexadecimal, as PD and TiKV print keys.
 pub fn hex(bytes: &[u8]) -> String {
     hex::encode_upper(bytes)
+}
+
+impl PeerMeta {
+    /// Returns the size to report to PD. 0 means unknown and prevents merges, so an unmeasured estimate is reported
+    /// only if it is too large for a merge.
+    pub(crate) fn reported_bytes(&self, ctx: &ShardContext) -> u64 {
+        let bytes = self.approximate_bytes;
+        let is_known = self.stats.measured_bytes.is_some() || bytes >= ctx.settings().region_split_bytes / 4;
+        if is_known { bytes.max(1) } else { 0 }
+    }
 }

@@ -29,7 +29,7 @@ use crate::peer::report::Traffic;
 use crate::peer::sparse::{Sparse, sparse};
 use crate::peer::stats::{PeerChecks, PeerGcState};
 use crate::peer::undecided::StalledProposals;
-use crate::types::{LoadCounter, RegionError, RegionHash};
+use crate::types::{LoadCounter, RegionError};
 
 /// How long requests are held for an election. After that the region has no quorum or this peer is partitioned, and
 /// clients should try another peer. A lost leader is detected within 1.2 s, and the first election may fail.
@@ -165,10 +165,6 @@ pub(crate) struct Consistency {
     pub(crate) hash_checkpoints: HashCheckpoints,
     /// The apply hashes that other peers have reported to this leader.
     pub(super) peer_hashes: PeerHashes,
-    /// The result of the last consistency check.
-    pub(crate) hashed: Option<Box<RegionHash>>,
-    /// The index of the running consistency check.
-    pub(crate) hashing: Option<u64>,
     pub(crate) sessions: Vec<CompareSession>,
     /// The peer waits for a snapshot that replaces data which differs from the other replicas'.
     pub(crate) is_rebuilding: bool,
@@ -261,6 +257,40 @@ impl Activity {
     }
 }
 
+/// Returns the timestamp if it was stored at this version of the region.
+fn at_version(stored: Option<(u64, TimeStamp)>, version: u64) -> Option<TimeStamp> {
+    stored.filter(|(stored, _)| *stored == version).map(|(_, ts)| ts)
+}
+
+impl Sparse<Consistency> {
+    /// Frees a hibernating peer's comparison state, unless it is in use.
+    pub(crate) fn release_if_unused(&mut self) {
+        self.release_if(|state| state.sessions.is_empty() && !state.is_rebuilding && state.outvoted.is_empty());
+    }
+}
+
+impl Sparse<MigrationState> {
+    /// Adds the operations on `region` in `batch` to the delta, if a pre-copy is running.
+    pub(crate) fn record_delta(&mut self, region: &metapb::Region, batch: &EncodedBatch) {
+        // Mutable access would allocate the migration state of every peer that applies.
+        if self.delta.is_none() {
+            return;
+        }
+        let Some(delta) = &mut self.delta else { return };
+        let (lower, upper) = data_range(&region.start_key, &region.end_key);
+        let is_own = |key: &[u8]| (&lower[..]..&upper[..]).contains(&key);
+        for op in batch.ops() {
+            let (BatchOp::Put(_, first, _) | BatchOp::Delete(_, first) | BatchOp::DeleteRange(_, first, _)) = op;
+            if is_own(first) {
+                delta.add(op);
+            }
+        }
+        if delta.data_bytes() > DELTA_BYTES_MAX {
+            self.delta = None;
+        }
+    }
+}
+
 impl PeerState {
     pub(crate) fn new(meta: PeerMeta, mut raft: raftstore::Peer, phase: Phase) -> PeerState {
         raft.share_region(&meta.region);
@@ -288,7 +318,7 @@ impl PeerState {
 
     /// Frees the state that has no content, and the apply hashes that a hibernating peer does not need.
     pub(super) fn release_unused_state(&mut self) {
-        self.release_consistency();
+        self.consistency.release_if_unused();
         self.replication.low_space.release_if(LowSpace::has_expired);
         self.replication.lag.release_if(|lag| *lag == Lag::default());
         self.merging.release_if(MergeProgress::is_unused);
@@ -296,17 +326,6 @@ impl PeerState {
         self.repair.release_if(|repair| *repair == PeerRepair::default());
         self.pessimistic_locks.release_if(PessimisticLocks::is_unused);
         self.lease.release_memory();
-    }
-
-    /// Frees a hibernating peer's comparison state, unless it is in use.
-    pub(crate) fn release_consistency(&mut self) {
-        self.consistency.release_if(|state| {
-            state.hashed.is_none()
-                && state.hashing.is_none()
-                && state.sessions.is_empty()
-                && !state.is_rebuilding
-                && state.outvoted.is_empty()
-        });
     }
 
     /// Records the regions of an applied split. Cancels a running pre-copy, whose range is out of date.
@@ -350,11 +369,11 @@ impl PeerState {
     }
 
     pub(crate) fn safe_ts(&self) -> Option<TimeStamp> {
-        self.if_current(self.reads.safe_ts)
+        at_version(self.reads.safe_ts, self.meta.version())
     }
 
     pub(crate) fn resolved_ts(&self) -> Option<TimeStamp> {
-        self.if_current(self.reads.resolved_ts)
+        at_version(self.reads.resolved_ts, self.meta.version())
     }
 
     /// Sets the resolved timestamp after a split. The parent's resolved timestamp is valid for every resulting region.
@@ -362,37 +381,12 @@ impl PeerState {
         self.reads.resolved_ts = resolved_ts.map(|ts| (self.meta.version(), ts));
     }
 
-    /// Returns the timestamp if it was stored at the region's current version.
-    fn if_current(&self, stored: Option<(u64, TimeStamp)>) -> Option<TimeStamp> {
-        stored.filter(|(version, _)| *version == self.meta.version()).map(|(_, ts)| ts)
-    }
-
-    /// Adds this region's operations in `batch` to the delta, if a pre-copy is running.
-    pub(crate) fn record_delta(&mut self, batch: &EncodedBatch) {
-        // Mutable access would allocate the migration state of every peer that applies.
-        if self.migration.delta.is_none() {
-            return;
-        }
-        let Some(delta) = &mut self.migration.delta else { return };
-        let (lower, upper) = data_range(&self.meta.region.start_key, &self.meta.region.end_key);
-        let is_own = |key: &[u8]| (&lower[..]..&upper[..]).contains(&key);
-        for op in batch.ops() {
-            let (BatchOp::Put(_, first, _) | BatchOp::Delete(_, first) | BatchOp::DeleteRange(_, first, _)) = op;
-            if is_own(first) {
-                delta.add(op);
-            }
-        }
-        if delta.data_bytes() > DELTA_BYTES_MAX {
-            self.migration.delta = None;
-        }
-    }
-
     /// Fails the pending reads, the requests that are safe to retry, and the other writes whose deadline has passed.
     /// This peer may still apply the entries of those requests; see `abandoned_up_to`.
     pub(crate) fn abandon_waiters(&mut self) {
         self.proposals.abandoned_up_to = Some(Box::new((self.role.term, self.raft.last_index())));
         self.lease.fail_reads(&RegionError::NotLeader { region: self.meta.region_id(), leader: None });
-        self.abandon_writes(executor::now(), true);
+        self.proposals.abandon_writes(executor::now(), true);
     }
 
     /// Fails all pending requests with `error`.

@@ -16,6 +16,7 @@ use raftstore::eraftpb::{Entry, Message, MessageType};
 
 use crate::context::ShardContext;
 use crate::peer::proposal::{Retry, Waiter, WriteResponse};
+use crate::peer::state::Proposals;
 use crate::peer::state::{PeerState, Phase};
 use crate::types::{InjectedBug, RegionError};
 
@@ -97,37 +98,10 @@ pub(crate) struct StalledProposals {
 }
 
 impl PeerState {
-    /// Returns whether a write that is unsafe to retry is pending. The peer must not migrate before it is decided.
-    pub(crate) fn has_undecided_writes(&self) -> bool {
-        self.proposals.waiting.values().any(|waiter| waiter.replies.has_unsafe())
-    }
-
-    /// Stops waiting for the outcome of some requests, and fails them with [`RegionError::Undetermined`]. These are the
-    /// `Retry::Unsafe` requests whose deadline has passed, and all `Retry::Safe` requests if `includes_retryable` is
-    /// set. Their entries stay in the log and may still commit.
-    pub(crate) fn abandon_writes(&mut self, now: Instant, includes_retryable: bool) {
-        let due = |retry| match retry {
-            Retry::Safe => includes_retryable,
-            Retry::Unsafe { until } => now >= until,
-        };
-        for (id, waiter) in std::mem::take(&mut self.proposals.waiting) {
-            if let Some(replies) = waiter.replies.abandon(due) {
-                self.proposals.waiting.insert(id, Waiter { replies, ..waiter });
-            }
-        }
-    }
-
-    /// Fails the pending writes with `error`. An earlier entry has changed the region, so no replica applies them.
-    pub(crate) fn refuse_writes(&mut self, error: &RegionError) {
-        for (_, waiter) in self.proposals.waiting.extract_if(.., |_, waiter| !waiter.is_admin) {
-            waiter.respond(Err(error.clone()));
-        }
-    }
-
     /// Starts watching the next leader's messages for the outcomes of this term's proposals.
     pub(crate) fn watch_successor(&mut self) {
         // A committed write is certain to succeed only if no earlier entry can change the region before it.
-        let is_stable = self.can_serve() && !self.has_pending_admin() && !self.meta.region.is_in_flashback;
+        let is_stable = self.can_serve() && !self.proposals.has_pending_admin() && !self.meta.region.is_in_flashback;
         let version = Some(self.meta.version());
         let own = self.proposals.waiting.iter().filter(|(_, waiter)| waiter.term == Some(self.role.term));
         let ids = own.map(|(id, waiter)| (*id, is_stable && waiter.replies.valid_at_version == version)).collect();
@@ -177,7 +151,7 @@ impl PeerState {
         // once; otherwise the node would hold that request until an election ends.
         self.proposals.is_isolated |=
             self.role.leader.is_none() && self.proposals.waiting.values().any(|waiter| waiter.replies.has_expired(now));
-        self.abandon_writes(now, now.since(since) > ctx.config.election_timeout());
+        self.proposals.abandon_writes(now, now.since(since) > ctx.config.election_timeout());
         if self.proposals.waiting.is_empty() {
             self.proposals.deposed_at = None;
         }
@@ -198,7 +172,7 @@ impl PeerState {
         // Fail the reads and the requests that are safe to retry, so that their clients can try the next leader. Writes
         // that are unsafe to retry keep waiting, until `learn_from` decides them or their deadline passes.
         self.abandon_waiters();
-        if let Some(transferee) = self.transferee_at(since) {
+        if let Some(transferee) = self.replicas(executor::now()).transferee_at(since) {
             self.send_timeout_now(ctx, transferee);
         }
     }
@@ -214,6 +188,35 @@ impl PeerState {
         };
         if let Some((to, envelope)) = self.envelope(&message) {
             ctx.transport.send_raft(to, envelope);
+        }
+    }
+}
+
+impl Proposals {
+    /// Returns whether a write that is unsafe to retry is pending. The peer must not migrate before it is decided.
+    pub(crate) fn has_undecided_writes(&self) -> bool {
+        self.waiting.values().any(|waiter| waiter.replies.has_unsafe())
+    }
+
+    /// Stops waiting for the outcome of some requests, and fails them with [`RegionError::Undetermined`]. These are the
+    /// `Retry::Unsafe` requests whose deadline has passed, and all `Retry::Safe` requests if `includes_retryable` is
+    /// set. Their entries stay in the log and may still commit.
+    pub(crate) fn abandon_writes(&mut self, now: Instant, includes_retryable: bool) {
+        let due = |retry| match retry {
+            Retry::Safe => includes_retryable,
+            Retry::Unsafe { until } => now >= until,
+        };
+        for (id, waiter) in std::mem::take(&mut self.waiting) {
+            if let Some(replies) = waiter.replies.abandon(due) {
+                self.waiting.insert(id, Waiter { replies, ..waiter });
+            }
+        }
+    }
+
+    /// Fails the pending writes with `error`. An earlier entry has changed the region, so no replica applies them.
+    pub(crate) fn refuse_writes(&mut self, error: &RegionError) {
+        for (_, waiter) in self.waiting.extract_if(.., |_, waiter| !waiter.is_admin) {
+            waiter.respond(Err(error.clone()));
         }
     }
 }

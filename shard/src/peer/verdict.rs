@@ -5,45 +5,33 @@
 use proto::metapb::{Peer, PeerRole, Region};
 
 use crate::context::ShardContext;
+use crate::peer::meta::PeerMeta;
 use crate::peer::quorum::is_quorum;
-use crate::peer::state::PeerState;
+use crate::peer::replicas::Replicas;
+use crate::peer::state::Consistency;
 
-impl PeerState {
-    /// Looks up which peers are outvoted. A leader tells PD of a change at once.
-    pub(crate) fn apply_verdicts(&mut self, ctx: &ShardContext) {
-        let (verdicts, region) = (ctx.verdicts.borrow(), &self.meta.region);
-        if self.consistency.outvoted.is_empty() && !verdicts.covers(region) {
-            return;
-        }
-        let outvoted = region.peers.iter().filter(|peer| verdicts.is_outvoted(region, peer.store_id));
-        let outvoted: Vec<u64> = outvoted.map(|peer| peer.id).collect();
-        if outvoted != self.consistency.outvoted {
-            self.consistency.outvoted = outvoted;
-            if self.can_serve() {
-                self.report(ctx);
-            }
-        }
-    }
-
+impl Consistency {
     /// Returns whether `peer` lacks the trusted version of the data, as of the last tick.
     pub(crate) fn is_outvoted(&self, peer: u64) -> bool {
-        self.consistency.outvoted.contains(&peer)
+        self.outvoted.contains(&peer)
     }
 
     /// Returns whether this peer is outvoted, and a voter that is not could lead instead.
-    pub(crate) fn must_not_lead(&self) -> bool {
+    pub(crate) fn must_not_lead(&self, meta: &PeerMeta) -> bool {
         let may_lead = |other: &Peer| other.role() != PeerRole::Learner && !self.is_outvoted(other.id);
-        self.is_outvoted(self.meta.peer.id) && self.meta.region.peers.iter().any(may_lead)
+        self.is_outvoted(meta.peer.id) && meta.region.peers.iter().any(may_lead)
     }
+}
 
+impl Replicas<'_> {
     /// Returns whether PD is to see `follower` as pending, and so give it no leadership. PD replaces a lost peer only if
     /// a quorum is not pending.
     pub(super) fn is_pending_verdict(&self, follower: &Peer) -> bool {
         let is_live = |id| id == self.meta.peer.id || self.responsive_followers().any(|other| other == id);
-        self.is_outvoted(follower.id)
+        self.consistency.is_outvoted(follower.id)
             && follower.role() != PeerRole::Learner
             && follower.id != self.meta.peer.id
-            && is_quorum(&self.meta.region, |id| !self.is_outvoted(id) && is_live(id))
+            && is_quorum(&self.meta.region, |id| !self.consistency.is_outvoted(id) && is_live(id))
     }
 
     /// Returns whether the verdicts let a snapshot pass between two peers of the region.
@@ -60,10 +48,11 @@ impl PeerState {
         let removed: Vec<u64> =
             peers.iter().filter(|peer| role_in(next, peer).is_none()).map(|peer| peer.store_id).collect();
         let is_needed = |peer: &Peer| {
-            !self.is_outvoted(peer.id) && is_lost(peer, next, self.responsive_followers().any(|id| id == peer.id))
+            !self.consistency.is_outvoted(peer.id)
+                && is_lost(peer, next, self.responsive_followers().any(|id| id == peer.id))
         };
         ctx.verdicts.borrow().allows_removal(&self.meta.region, &removed)
-            && !(self.is_outvoted(self.meta.peer.id) && peers.iter().any(is_needed))
+            && !(self.consistency.is_outvoted(self.meta.peer.id) && peers.iter().any(is_needed))
     }
 }
 

@@ -78,7 +78,7 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
                 peer.pessimistic_locks.clear();
                 peer.lease.reset(&peer.not_leader());
                 peer.replication.contacts.reset();
-                peer.clear_hash_reports();
+                peer.consistency.clear_hash_reports();
                 peer.replication.snapshots.clear();
                 peer.replication.lag = Default::default();
                 peer.hibernation.reset();
@@ -93,7 +93,9 @@ fn execute_effect(shard: &Shard, region: RegionId, peer: &mut PeerState, effect:
         Effect::FetchEntries { low, high, max_bytes } => {
             ready.add_fetch(Fetch { region, low, high, max_bytes });
         }
-        Effect::SnapshotNeeded { to } if !peer.allows_snapshot(&shard.ctx, peer.meta.peer.id, to.0) => {
+        Effect::SnapshotNeeded { to }
+            if !peer.replicas(executor::now()).allows_snapshot(&shard.ctx, peer.meta.peer.id, to.0) =>
+        {
             base::rare::reached("snapshot withheld by a verdict");
         }
         Effect::SnapshotNeeded { to } => ready.want_snapshot(region, to),
@@ -123,7 +125,7 @@ pub(crate) fn notify_persisted(shard: &Shard, ready: &mut ReadyBatch, log: &LogW
                     .into_values()
                     .for_each(|waiter| waiter.respond(Ok(WriteResponse::default())));
             }
-            peer.record_logged(log.written_at());
+            peer.proposals.record_logged(log.written_at());
             peer.raft.handle(RaftInput::Persisted { number });
             ready.mark_dirty(region);
         }

@@ -273,7 +273,7 @@ fn needed_entries(shard: &Shard, flushed: &[FlushMark]) -> Vec<(RegionId, u64)> 
     check_peers(shard, Check::Flush, |region, peer| {
         let before = needed.len();
         if peer.is_leader() {
-            needed.extend(peer.entries_needed().map(|index| (region, index)));
+            needed.extend(peer.replicas(executor::now()).entries_needed().map(|index| (region, index)));
         }
         needed.len() > before || flushed.binary_search(&(region, peer.meta.peer_id(), peer.meta.applied_index)).is_err()
     });

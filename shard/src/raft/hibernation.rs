@@ -18,7 +18,7 @@ use crate::types::{ReadyBatch, ShardConfig};
 /// Runs a tick: exchanges beacons, calls `tick` for the awake peers whose turn it is, and wakes some queued peers.
 pub(crate) fn tick_awake(shard: &Shard, mut tick: impl FnMut(RegionId, &mut PeerState)) {
     let (wakeups, limit) = (&shard.peers.wakeups, shard.ctx.config.peers_per_tick);
-    if shard.ctx.config.halts_on_missed_wakeup {
+    if shard.ctx.config.testing.halts_on_missed_wakeup {
         for (region, peer) in shard.peers.borrow().iter() {
             assert!(wakeups.serves(peer), "the peer of region {region} has work, but gets no ticks");
         }
@@ -53,7 +53,7 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
     let is_slow = ctx.resources.liveness.record_log_writes(shard.stall.writes.take(), &ctx.config, executor::now());
     ctx.resources.is_log_slow.store(is_slow, Ordering::Relaxed);
     let pace = shard.needs_ticks().then_some(skipped_ticks);
-    let clocks = ctx.resources.version_gate.may_send(proto::Level::V0_3).then(executor::clocks);
+    let clocks = executor::clocks();
     let tick = ctx.resources.liveness.tick((ctx.store, ctx.id), pace, &ctx.config, (executor::now(), clocks));
     for (store, beacon) in tick.beacons {
         ctx.transport.send_raft(store, RaftMessage { disk_usage: ctx.disk().to_wire() as i32, ..beacon });
@@ -69,13 +69,14 @@ fn exchange_beacons(shard: &Shard, skipped_ticks: u32) {
         shard.peers.borrow_mut().values_mut().for_each(|peer| peer.hibernation.offer = None);
     }
     links.disk_usages().for_each(|(store, usage)| shard.full_stores.record(store, usage));
+    let now = executor::now();
     let (_, queued_before) = shard.peers.wakeups.counts();
     for peer in shard.peers.borrow_mut().values_mut().filter(|peer| !peer.hibernation.is_awake()) {
         let before = peer.hibernation.state;
         if may_be_removed {
             peer.hibernation.queue();
         } else {
-            peer.review_links(ctx, &links);
+            peer.hibernator(ctx, now).review_links(&links);
         }
         if peer.hibernation.state != before {
             shard.peers.wakeups.add(peer);
@@ -125,7 +126,11 @@ pub(crate) fn step_wake(shard: &Shard, region: RegionId, ready: &mut ReadyBatch)
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&region) else { return };
     peer.hibernation.is_wake_requested.set(false);
-    if wake(shard, peer) && peer.phase == Phase::Serving && !peer.must_not_lead() && !peer.is_doubtful_sole_voter() {
+    if wake(shard, peer)
+        && peer.phase == Phase::Serving
+        && !peer.consistency.must_not_lead(&peer.meta)
+        && !peer.is_doubtful_sole_voter()
+    {
         peer.raft.handle(RaftInput::Campaign);
         ready.mark_dirty(region);
     }
@@ -145,7 +150,8 @@ pub(super) fn step_extra(
     match message.extra_msg.as_ref().map(ExtraMessage::r#type) {
         Some(ExtraMessageType::MsgRegionWakeUp) => {
             // The caller takes this peer for its leader, so it knows no later term.
-            if peer.sleeps_through(&shard.ctx, from.id, peer.raft.term()) {
+            let term = peer.raft.term();
+            if peer.hibernator(&shard.ctx, executor::now()).sleeps_through(from.id, term) {
                 return;
             }
             wake(shard, peer);

@@ -52,7 +52,7 @@ fn tick_stalled_proposals(shard: &Shard) {
     let now = executor::now();
     for region in shard.peers.wakeups.awake() {
         if let Some(peer) = shard.peers.borrow_mut().get_mut(&region).filter(|peer| !peer.raft.is_sole_voter()) {
-            peer.abandon_writes(now, !peer.is_leader());
+            peer.proposals.abandon_writes(now, !peer.is_leader());
         }
     }
 }

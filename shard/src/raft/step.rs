@@ -10,6 +10,7 @@ use raftstore::eraftpb::{Message, MessageType};
 
 use crate::context::{ShardContext, ShardEvent};
 use crate::peer::lost_log::is_abstained_from;
+use crate::peer::ticks_skipped_by;
 use crate::peer::{PeerState, Phase, Proposal, Replies, Waiter};
 use crate::raft::hibernation::step_extra;
 use crate::state::{LifecycleInput, PeerInput, Shard, wake, wake_briefly};
@@ -73,15 +74,16 @@ pub(crate) fn tick_peer(ctx: &ShardContext, peer: &mut PeerState, ready: &mut Re
     if peer.phase != Phase::Serving || peer.meta.region.peers.len() <= 1 || peer.is_force_leader() {
         return;
     }
-    peer.prefetch_addresses(ctx);
+    peer.replication.contacts.prefetch_addresses(ctx, &peer.meta);
     peer.replication.round_trip = ctx.links.borrow().round_trip(&peer.meta.region);
-    let slow_leader_ticks = ctx.config.raft.election_ticks * peer.ticks_skipped_by_leader(ctx);
+    let slow_leader_ticks = ctx.config.raft.election_ticks * ticks_skipped_by(peer.leader_peer(), ctx);
     // An intact peer campaigns first. This one must still campaign in the end, because it may have the longest log.
     let repair_ticks = ctx.config.raft.election_ticks
-        * u32::from((peer.is_under_repair() || peer.must_not_lead()) && !peer.is_leader());
-    let extra_ticks = slow_leader_ticks + repair_ticks + peer.backoff_ticks(ctx);
+        * u32::from((peer.repair.is_under_repair() || peer.consistency.must_not_lead(&peer.meta)) && !peer.is_leader());
+    let extra_ticks = slow_leader_ticks + repair_ticks + peer.hibernation.backoff_ticks(ctx);
     peer.raft.set_distance_ticks(ctx.config.distance_ticks(peer.replication.round_trip) + extra_ticks);
-    if !peer.delays_heartbeat(ctx) && !peer.is_doubtful_sole_voter() {
+    let delays_heartbeat = !peer.proposals.waiting.is_empty() && peer.hibernation.has_just_woken(ctx, executor::now());
+    if !delays_heartbeat && !peer.is_doubtful_sole_voter() {
         peer.raft.handle(RaftInput::Tick);
     }
     peer.review_promise(ctx);
@@ -106,37 +108,11 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     let (Some(from), Some(to)) = (envelope.from_peer, envelope.to_peer) else { return };
     let mut peers = shard.peers.borrow_mut();
     let Some(peer) = peers.get_mut(&region).filter(|peer| !peer.is_force_leader()) else { return };
-    let own = peer.meta.peer;
-    let conf_ver = envelope.region_epoch.as_ref().map_or(0, |epoch| epoch.conf_ver);
     // A shard with a corrupt log cannot log a peer's destruction until the corruption is accepted.
     if to.store_id != shard.ctx.store.0 || (peer.phase == Phase::Corrupt && shard.run_state.is_log_corrupt()) {
         return;
     }
-    if let Some(target) = &envelope.merge_target {
-        // A leader would have prepared the merge, so this is one that unsafe recovery has undone. A rebuilt peer is the
-        // sole voter before it leads.
-        let is_unmerged = peer.meta.merge.is_none()
-            && !peer.may_have_lost_changes()
-            && (peer.is_leader() || peer.raft.is_sole_voter());
-        if to.id == own.id && !is_unmerged {
-            shard.ctx.emit(ShardEvent::MergedRemotely { region, peer: PeerId(own.id), target: target.clone() });
-        }
-        return;
-    }
-    // The message shows that this store has a newer peer of the region, or that this peer was removed. Both need a conf
-    // change, which a sole voter would have committed itself. A sole voter therefore ignores the message, unless it may
-    // have lost that conf change.
-    let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
-    if is_superseded && shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
-        return;
-    }
-    if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.may_have_lost_changes() || !peer.raft.is_sole_voter())
-    {
-        tracing::info!(%region, peer = own.id, "peer was removed from its region, destroying it");
-        shard.inbox.push(LifecycleInput::remove_peer(region, PeerId(own.id)));
-        return;
-    }
-    if to.id != own.id || envelope.is_tombstone {
+    if step_removal(shard, peer, to, envelope) || to.id != peer.meta.peer.id || envelope.is_tombstone {
         return;
     }
     if envelope.extra_msg.is_some() {
@@ -150,28 +126,15 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         tracing::warn!(%region, "failed to decode a Raft message");
         return;
     };
-    let is_vote = matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote);
-    let is_listed = peer.meta.region.peers.iter().any(|other| other.id == from.id);
-    // A candidate that is missing from this peer's newer configuration was removed. Tell it to destroy itself.
-    if is_vote && !is_listed && conf_ver < peer.meta.conf_ver() {
-        if peer.removal.conf_change_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
-            shard.ctx.transport.send_raft(StoreId(from.store_id), peer.tombstone_message(from));
-        }
+    if !admits_sender(shard, peer, from, envelope, &message) {
         return;
     }
-    if peer.phase == Phase::Corrupt && message.msg_type() == MessageType::MsgHeartbeat {
-        return peer.request_rebuild(&shard.ctx, from);
-    }
-    // A frozen peer's log is migrating, and a stopped peer has none. A region's only peer ignores all messages: it
-    // gets no ticks, so it would never campaign again after a stray message with a higher term.
-    let is_alone = peer.meta.region.peers.len() == 1 && !peer.is_doubtful_sole_voter();
-    if peer.phase != Phase::Serving || message.from != from.id || is_alone {
+    if message.msg_type() == MessageType::MsgRequestPreVote
+        && peer.hibernator(&shard.ctx, executor::now()).sleeps_through(from.id, message.term)
+    {
         return;
     }
-    if message.msg_type() == MessageType::MsgRequestPreVote && peer.sleeps_through(&shard.ctx, from.id, message.term) {
-        return;
-    }
-    peer.end_backoff();
+    peer.hibernation.end_backoff();
     let is_from_leader = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
     if is_from_leader && message.term >= peer.role.term {
         peer.role.leader_seen_at = executor::now();
@@ -220,20 +183,7 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
     if message.msg_type() == MessageType::MsgHeartbeat {
         peer.check_acknowledged(&shard.ctx, from, &mut message);
     }
-    // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
-    let should_step = match message.msg_type() {
-        _ if message.term < peer.role.term => true,
-        kind if is_abstained_from(kind, &envelope.extra_ctx) && peer.abstains(&shard.ctx) => false,
-        MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, &envelope.extra_ctx),
-        MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, &envelope.extra_ctx),
-        // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.
-        MessageType::MsgTimeoutNow => !peer.imports.is_stranded() && peer.allows_transfer(&shard.ctx, from.id, own.id),
-        // A peer that wins a pre-vote goes on to vote for itself.
-        MessageType::MsgRequestPreVoteResponse => peer.may_vote(executor::now()),
-        _ if is_vote => peer.may_vote(executor::now()) || raftstore::is_transfer(&message),
-        _ => true,
-    };
-    if !should_step {
+    if !may_step(shard, peer, from, &message, &envelope.extra_ctx) {
         return;
     }
     let is_heartbeat = matches!(message.msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse);
@@ -242,4 +192,94 @@ pub(crate) fn step_raft(shard: &Shard, envelope: &raft_serverpb::RaftMessage, re
         peer.step_heartbeat_context(&shard.ctx, from, &envelope.extra_ctx);
     }
     ready.mark_dirty(region);
+}
+
+fn is_vote(message: &Message) -> bool {
+    matches!(message.msg_type(), MessageType::MsgRequestVote | MessageType::MsgRequestPreVote)
+}
+
+fn conf_ver_of(envelope: &raft_serverpb::RaftMessage) -> u64 {
+    envelope.region_epoch.map_or(0, |epoch| epoch.conf_ver)
+}
+
+/// Handles a message that shows that `peer` was merged away or removed. Returns whether the message is used up.
+fn step_removal(shard: &Shard, peer: &PeerState, to: metapb::Peer, envelope: &raft_serverpb::RaftMessage) -> bool {
+    let (region, own, conf_ver) = (peer.meta.region_id(), peer.meta.peer, conf_ver_of(envelope));
+    if let Some(target) = &envelope.merge_target {
+        // A leader would have prepared the merge, so this is one that unsafe recovery has undone. A rebuilt peer is the
+        // sole voter before it leads.
+        let is_unmerged = peer.meta.merge.is_none()
+            && !peer.may_have_lost_changes()
+            && (peer.is_leader() || peer.raft.is_sole_voter());
+        if to.id == own.id && !is_unmerged {
+            shard.ctx.emit(ShardEvent::MergedRemotely { region, peer: PeerId(own.id), target: target.clone() });
+        }
+        return true;
+    }
+    // The message shows that this store has a newer peer of the region, or that this peer was removed. Both need a conf
+    // change, which a sole voter would have committed itself. A sole voter therefore ignores the message, unless it may
+    // have lost that conf change.
+    let is_superseded = to.id > own.id || (envelope.is_tombstone && to.id == own.id);
+    if is_superseded && shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
+        return true;
+    }
+    if is_superseded && conf_ver > peer.meta.conf_ver() && (peer.may_have_lost_changes() || !peer.raft.is_sole_voter())
+    {
+        tracing::info!(%region, peer = own.id, "peer was removed from its region, destroying it");
+        shard.inbox.push(LifecycleInput::remove_peer(region, PeerId(own.id)));
+        return true;
+    }
+    false
+}
+
+/// Returns whether `peer` takes Raft messages from this sender. Responds to those that need no step of Raft.
+fn admits_sender(
+    shard: &Shard,
+    peer: &mut PeerState,
+    from: metapb::Peer,
+    envelope: &raft_serverpb::RaftMessage,
+    message: &Message,
+) -> bool {
+    let is_listed = peer.meta.region.peers.iter().any(|other| other.id == from.id);
+    // A candidate that is missing from this peer's newer configuration was removed. Tell it to destroy itself.
+    if is_vote(message) && !is_listed && conf_ver_of(envelope) < peer.meta.conf_ver() {
+        if peer.removal.conf_change_durable && peer.meta.peer.role() != metapb::PeerRole::Learner {
+            shard.ctx.transport.send_raft(StoreId(from.store_id), peer.meta.tombstone_message(from));
+        }
+        return false;
+    }
+    if peer.phase == Phase::Corrupt && message.msg_type() == MessageType::MsgHeartbeat {
+        peer.request_rebuild(&shard.ctx, from);
+        return false;
+    }
+    // A frozen peer's log is migrating, and a stopped peer has none. A region's only peer ignores all messages: it
+    // gets no ticks, so it would never campaign again after a stray message with a higher term.
+    let is_alone = peer.meta.region.peers.len() == 1 && !peer.is_doubtful_sole_voter();
+    peer.phase == Phase::Serving && message.from == from.id && !is_alone
+}
+
+/// Returns whether Raft may see `message`, given the apply hashes, lost entries, the health and the lease.
+fn may_step(
+    shard: &Shard,
+    peer: &mut PeerState,
+    from: metapb::Peer,
+    message: &Message,
+    context: &bytes::Bytes,
+) -> bool {
+    // A message of an earlier term carries an outdated apply hash, so it goes straight to Raft.
+    match message.msg_type() {
+        _ if message.term < peer.role.term => true,
+        kind if is_abstained_from(kind, context) && peer.role.abstains(&shard.ctx) => false,
+        MessageType::MsgHeartbeat => peer.check_leader_hash(&shard.ctx, from.id, context),
+        MessageType::MsgHeartbeatResponse => peer.check_follower_hash(&shard.ctx, from.id, context),
+        // A peer that cannot apply serves nothing as a leader, and only as a follower can it get a snapshot.
+        MessageType::MsgTimeoutNow => {
+            !peer.imports.is_stranded()
+                && peer.replicas(executor::now()).allows_transfer(&shard.ctx, from.id, peer.meta.peer.id)
+        }
+        // A peer that wins a pre-vote goes on to vote for itself.
+        MessageType::MsgRequestPreVoteResponse => peer.role.may_vote(executor::now()),
+        _ if is_vote(message) => peer.role.may_vote(executor::now()) || raftstore::is_transfer(message),
+        _ => true,
+    }
 }

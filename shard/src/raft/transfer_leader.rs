@@ -20,8 +20,11 @@ pub fn transfer_leader(shard: &Rc<Shard>, region: RegionId, to: base::PeerId) {
 /// Revokes the lease and starts a transfer to `to`. In-memory locks are persisted first, which requeues the transfer.
 pub(crate) fn step_transfer(shard: &Rc<Shard>, region: RegionId, to: base::PeerId, ready: &mut ReadyBatch) {
     keep_awake(shard, region);
-    let can_transfer =
-        |peer: &PeerState| peer.is_leader() && peer.phase == Phase::Serving && peer.can_transfer_to(&shard.ctx, to);
+    let can_transfer = |peer: &PeerState| {
+        peer.is_leader()
+            && peer.phase == Phase::Serving
+            && peer.replicas(executor::now()).can_transfer_to(&shard.ctx, to)
+    };
     let may_start = shard.peers.borrow().get(&region).is_some_and(can_transfer);
     if !may_start || persist_locks_before_transfer(shard, region, to) {
         return;
@@ -110,7 +113,7 @@ fn evict_leaders_to(shard: &Rc<Shard>, limit: usize, is_eligible: impl Fn(&PeerS
             };
             peer.raft.best_transferee_among(|id: PeerId| {
                 peer.meta.region.peers.iter().any(|other| other.id == id.0 && is_suitable(other))
-                    && peer.can_transfer_to(&shard.ctx, id)
+                    && peer.replicas(executor::now()).can_transfer_to(&shard.ctx, id)
             })
         };
         if transfers.len() < limit

@@ -110,6 +110,6 @@ pub fn hibernating_leader(
         region_epoch: peer.meta.region.region_epoch,
         read_state: Some(kvrpcpb::ReadState { applied_index, safe_ts: resolved.0 }),
     };
-    let followers = peer.live_followers(&shard.ctx.links());
+    let followers = peer.hibernation.live_followers(&shard.ctx.links());
     peer.raft.is_leader().then(|| HibernatingLeader { target, region: peer.meta.region.clone(), info, followers })
 }

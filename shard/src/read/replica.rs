@@ -100,11 +100,11 @@ fn start_replica_read(
     peer.check_peer(shard.ctx.store, context)?;
     // Check the epoch only after the wait: the client may know of a split that this peer has just applied.
     peer.check_term_and_epoch(context)?;
-    peer.check_flashback(ts)?;
-    if peer.has_hash_mismatch() {
+    peer.meta.check_flashback(ts)?;
+    if peer.consistency.has_hash_mismatch() {
         return Err(RegionError::Diverged(peer.meta.region_id()));
     }
-    if peer.is_outvoted(peer.meta.peer.id) && !peer.is_leader() {
+    if peer.consistency.is_outvoted(peer.meta.peer.id) && !peer.is_leader() {
         return Err(RegionError::NotLeader { region: peer.meta.region_id(), leader: peer.leader_peer() });
     }
     if shard.readable_index(peer) < index {

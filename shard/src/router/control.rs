@@ -143,8 +143,6 @@ pub enum ShardMessage {
     ReportChanged,
     /// Sends the heartbeats of the leaders among `regions` to core 0.
     ReportRegions { shard: ShardId, regions: Vec<RegionId> },
-    /// Starts a consistency check that excludes garbage at `safe_point`. Replies with the index that is hashed.
-    ComputeHash { region: RegionId, safe_point: u64, reply: Reply<Result<u64, TaskError>> },
     /// The source that the merge target `region` waits for was destroyed on this node; `peer` was its last peer.
     MergeSourceDestroyed { shard: ShardId, region: RegionId, source: RegionId, peer: PeerId },
     /// Rolls back the prepared merge of `region`, because `target` was merged into another region first.

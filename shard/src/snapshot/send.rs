@@ -89,7 +89,7 @@ impl SnapshotSender {
                 to: recipient,
                 term: peer.role.term,
                 snapshot: plan.snapshot(shard),
-                is_optional: peer.has_quorum_without(to),
+                is_optional: peer.replicas(executor::now()).has_quorum_without(to),
             };
             let (shard, sending) = (shard.clone(), self.sending.clone());
             executor::spawn_local(Class::Background, async move {
@@ -107,8 +107,8 @@ impl SnapshotSender {
 /// Followers and learners send snapshots too, for a peer that has a corrupt SST or has lost the files of an import. A
 /// skipped import must not reach another peer while a crash could still undo the skip.
 fn may_send(peer: &PeerState) -> bool {
-    let is_source = peer.is_leader() || !peer.has_hash_mismatch();
-    is_source && peer.phase == Phase::Serving && !peer.has_unflushed_import()
+    let is_source = peer.is_leader() || !peer.consistency.has_hash_mismatch();
+    is_source && peer.phase == Phase::Serving && !peer.imports.has_unflushed(peer.meta.applied_index)
 }
 
 /// Records that a transfer has finished or failed. Raft requests another snapshot if it still needs one.

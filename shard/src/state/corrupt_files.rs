@@ -83,7 +83,7 @@ impl Repairs {
         if health != Health::Intact {
             (peer.repair.data_health, peer.repair.is_backlogged) = (health, is_backlogged);
             self.has_affected_peers.set(true);
-        } else if peer.is_under_repair() {
+        } else if peer.repair.is_under_repair() {
             peer.repair.finish();
         }
     }

@@ -24,6 +24,8 @@ pub(crate) enum Purpose {
     /// The incremental scan of a subscription.
     Feed,
     SnapshotSend,
+    /// An import that has its record, and must run where backups wait for it.
+    Import,
     /// A run of the range cache, or a floor of the write times.
     Cache,
 }
@@ -60,6 +62,7 @@ impl RangeChange {
             (RangeChange::Versions(ts), Purpose::Gc { safe_point, .. }) => ts <= safe_point,
             // The other tasks read one engine snapshot, and account for the entries that follow it.
             (RangeChange::Versions(_), _) => false,
+            (_, Purpose::Import) => self == RangeChange::Peer,
             (RangeChange::AnnouncedImport, _) => purpose == Purpose::Backup,
             (RangeChange::NodeDestruction, _) => matches!(purpose, Purpose::Migration | Purpose::Feed),
             // The receiver replays the later entries, and only a destruction takes data out of an engine snapshot.

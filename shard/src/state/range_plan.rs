@@ -94,7 +94,7 @@ impl RangePlan {
         self.check().map(|()| self.0.region.clone())
     }
 
-    fn check(&self) -> Result<(), RangeChange> {
+    pub(crate) fn check(&self) -> Result<(), RangeChange> {
         self.0.voided_by.get().map_or(Ok(()), |change| Err(*change))
     }
 }

@@ -134,7 +134,7 @@ impl Shard {
                 if is_follower(&error) && self.ctx.config.is_injected(InjectedBug::FollowerServesLeaderReads) => {}
             checked => checked?,
         }
-        peer.check_flashback(ts)?;
+        peer.meta.check_flashback(ts)?;
         Ok(self.start_read(peer, context))
     }
 
@@ -307,7 +307,8 @@ impl Shard {
             checked => checked?,
         }
         self.check_writable(peer)?;
-        if self.flow.is_backlogged() || peer.needs_backlogged_followers() {
+        let needs_backlogged = || peer.replicas(executor::now()).needs_backlogged_followers();
+        if self.flow.is_backlogged() || (peer.repair.has_backlogged_follower() && needs_backlogged()) {
             let reason = "a corrupt SST blocks compactions; writes resume after its repair".into();
             return Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 });
         }
@@ -327,7 +328,7 @@ impl Shard {
         match peer.phase {
             _ if peer.is_merging() => Err(RegionError::Merging(peer.meta.region_id())),
             Phase::Frozen => Err(RegionError::NeedsReroute(peer.meta.region_id())),
-            _ => peer.check_flashback(TimeStamp::MAX),
+            _ => peer.meta.check_flashback(TimeStamp::MAX),
         }
     }
 

@@ -118,7 +118,9 @@ pub fn is_log_corrupt(shard: &Shard) -> bool {
 pub async fn closed_regions(shard: &Shard) -> Vec<RegionId> {
     let mut closed = Vec::new();
     let visit = |region, peer: &PeerState| {
-        if matches!(peer.phase, Phase::Corrupt | Phase::Diverged) || (peer.abstains(&shard.ctx) && !peer.can_serve()) {
+        if matches!(peer.phase, Phase::Corrupt | Phase::Diverged)
+            || (peer.role.abstains(&shard.ctx) && !peer.can_serve())
+        {
             closed.push(region);
         }
     };

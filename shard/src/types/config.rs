@@ -73,10 +73,12 @@ pub struct ShardConfig {
     /// larger write would block the core for milliseconds.
     #[default(256 << 10)]
     pub entry_cut_bytes: usize,
-    /// Committed writes that followers gather before they apply them.
+    /// Committed writes that followers gather before they apply them. The default is enough for a short transaction to
+    /// take and release its locks within one batch, and a quarter of what a core writes at once.
     #[default(64 << 10)]
     pub delayed_apply_bytes: usize,
-    /// The memory of the engine's index of locked keys. With more locks, reads search the lock CF.
+    /// The memory of the engine's index of locked keys. With more locks, reads search the lock CF. Short transactions
+    /// hold far less at a time, and the default costs a node with 32 shards 32 MiB.
     #[default(1 << 20)]
     pub lock_index_bytes: usize,
     /// Bytes of proposals in the inbox above which writers wait.
@@ -96,13 +98,10 @@ pub struct ShardConfig {
     pub round_spacing: RoundSpacing,
     /// The upper limit of the node's disk budget (`basalt.background-io-max-bytes-per-sec`); 0 means none.
     pub background_bytes_per_second: u64,
-    /// How long leaders wait for their own log write before they go on with their followers alone.
+    /// How long leaders wait for their own log write before they go on with their followers alone. A healthy
+    /// disk takes a millisecond or two, so the default keeps the extra steps off its path.
     #[default(Duration::from_millis(10))]
     pub slow_log_write: Duration,
-    /// Only for tests: the node registers like release 0.2.0, which closes the version gate.
-    pub poses_as_old_release: bool,
-    /// Only for tests: the node registers like TiKV, lacks Basalt's own calls, and has the faults of TiKV's change feed.
-    pub poses_as_tikv: bool,
     /// How long a throttled writer waits before it gets `ServerIsBusy`.
     #[default(Duration::from_secs(1))]
     pub busy_timeout: Duration,
@@ -168,18 +167,27 @@ pub struct ShardConfig {
     /// How long a prepared merge may keep its source's keys unavailable before it is aborted.
     #[default(Duration::from_secs(30))]
     pub merge_timeout: Duration,
-    /// For tests: visit all peers on each tick, and panic if one has work but will get no ticks.
-    pub halts_on_missed_wakeup: bool,
-    /// For tests: panic on any apply hash mismatch.
-    pub halts_on_divergence: bool,
-    /// For tests: faults to inject into outgoing Raft messages.
-    pub message_faults: Option<MessageFaults>,
-    /// For tests: the id of a store to and from which only beacons are sent.
-    pub muted_store: Option<Arc<AtomicU64>>,
     /// The period over which the log's writes are averaged. A disk counts as slow after five slow periods.
     #[default(Duration::from_secs(1))]
     pub log_latency_window: Duration,
-    /// For tests: a bug to inject, which the test must detect.
+    /// What only tests set.
+    pub testing: TestConfig,
+}
+
+/// The faults and assertions that only tests switch on.
+#[derive(Clone, Debug, Default)]
+pub struct TestConfig {
+    /// The node registers like TiKV, lacks Basalt's own calls, and has the faults of TiKV's change feed.
+    pub poses_as_tikv: bool,
+    /// Visit all peers on each tick, and panic if one has work but will get no ticks.
+    pub halts_on_missed_wakeup: bool,
+    /// Panic on any apply hash mismatch.
+    pub halts_on_divergence: bool,
+    /// Faults to inject into outgoing Raft messages.
+    pub message_faults: Option<MessageFaults>,
+    /// The id of a store to and from which only beacons are sent.
+    pub muted_store: Option<Arc<AtomicU64>>,
+    /// A bug to inject, which the test must detect.
     pub injected_bug: Option<InjectedBug>,
 }
 
@@ -251,10 +259,11 @@ impl SnapshotConfig {
 /// How a busy shard spaces its replication rounds.
 #[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
 pub struct RoundSpacing {
-    /// The longest interval between the starts of two rounds. Zero turns the spacing off.
+    /// The longest interval between the starts of two rounds. Zero turns the spacing off. The default keeps the
+    /// wait that it adds to a write below a millisecond.
     #[default(Duration::from_micros(800))]
     pub interval_max: Duration,
-    /// A shard is busy if it gets this many writes in an interval.
+    /// A shard is busy if it gets this many writes in an interval. With fewer, a longer round would save few log writes.
     #[default(4)]
     pub writes_min: u32,
 }
@@ -272,7 +281,7 @@ impl ShardConfig {
 
     /// Returns whether `bug` is injected.
     pub fn is_injected(&self, bug: InjectedBug) -> bool {
-        self.injected_bug == Some(bug)
+        self.testing.injected_bug == Some(bug)
     }
 
     /// Returns the number of whole ticks in `duration`.

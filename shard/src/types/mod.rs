@@ -6,7 +6,6 @@ pub(crate) mod error;
 pub(crate) mod follower_limits;
 pub(crate) mod injected_bug;
 pub(crate) mod key_limit;
-pub(crate) mod key_ranges;
 pub(crate) mod load;
 pub(crate) mod metrics;
 pub(crate) mod operator;
@@ -27,7 +26,6 @@ pub(crate) use error::{
     log_failed,
 };
 pub(crate) use injected_bug::InjectedBug;
-pub(crate) use key_ranges::KeyRanges;
 pub(crate) use load::{ActiveRegions, CoreLoad, Load, LoadCounter, LoadSplitConfig, PeerLoad};
 pub(crate) use metrics::{ShardMetrics, add};
 pub(crate) use operator::{Operator, SplitOperator};
@@ -40,5 +38,5 @@ pub(crate) use records::{
     SHARD_STATE_KEY, ShardState, SplitRecord, TAIL_BYTES_MAX, apply_state, copy_key, decode_entries,
     hard_state_from_record, peer_extra_key, put_event, region_of,
 };
-pub(crate) use report::{PeerView, RegionDescription, RegionHash, RegionReport, ResolvedTimestamps, ShardDescription};
+pub(crate) use report::{PeerView, RegionDescription, RegionReport, ResolvedTimestamps, ShardDescription};
 pub(crate) use tombstone::{Tombstone, Tombstones, merge_tombstones, merged_away};

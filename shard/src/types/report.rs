@@ -107,10 +107,6 @@ pub struct RegionDescription {
     pub chain: String,
     /// Whether the replica has diverged and stopped serving.
     pub diverged: bool,
-    /// The result of the last consistency check.
-    pub hashed: Option<RegionHash>,
-    /// The index of the running consistency check.
-    pub hashing: Option<u64>,
     /// Estimated size.
     pub approximate_bytes: u64,
     /// Estimated keys.
@@ -120,21 +116,6 @@ pub struct RegionDescription {
     /// The region itself.
     #[serde(skip)]
     pub region: metapb::Region,
-}
-
-/// The hash of a region's data at one applied index.
-#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
-pub struct RegionHash {
-    /// The applied index.
-    pub index: u64,
-    /// Garbage at this safe point was excluded.
-    pub safe_point: u64,
-    /// The hash of the keys and values of all data CFs, in hexadecimal.
-    pub hash: String,
-    /// Keys in all data CFs.
-    pub keys: u64,
-    /// Bytes of keys and values.
-    pub bytes: u64,
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ pub fn peer_reports(host: &CoreHost) -> Option<Vec<pdpb::PeerReport>> {
 fn peer_report(peer: &PeerState, is_corrupt: bool) -> pdpb::PeerReport {
     let (meta, last) = (&peer.meta, last_applicable(peer));
     // An outvoted peer ranks below those with the trusted data, whatever its log. It stays as a learner.
-    let term = if peer.is_outvoted(meta.peer.id) { 0 } else { last.term };
+    let term = if peer.consistency.is_outvoted(meta.peer.id) { 0 } else { last.term };
     let hard_state = HardState { term, vote: 0, commit: meta.applied_index.min(last.index) };
     let state = match &meta.merge {
         _ if peer.is_blocked() => raft_serverpb::PeerState::Unavailable,

@@ -64,7 +64,7 @@ pub(super) async fn serve(
 ) -> Result<(), Status> {
     let (receiver, (version, subscribers)) = (Receiver::new(&endpoint.limits), Default::default());
     let (caller, sink) = (net::Caller::restricted(cx), receiver.sink.clone());
-    let is_tikv = endpoint.service.host.shards().iter().any(|shard| shard.ctx.config.poses_as_tikv);
+    let is_tikv = endpoint.service.host.shards().iter().any(|shard| shard.ctx.config.testing.poses_as_tikv);
     let [range_deletes, imports, commits_only] = [Extras::RANGE_DELETES, Extras::IMPORTS, Extras::COMMITS_ONLY]
         .map(|name| cx.metadata.get_str(name).is_some() && !is_tikv);
     let extras = Extras { range_deletes, imports, commits_only };

@@ -165,7 +165,7 @@ impl<'a> Subscription<'a> {
     async fn scan(&mut self, plan: &RangePlan, mut scan: IncrementalScan<RegionView>) -> Result<(), FeedError> {
         let (limits, step_bytes) = (&self.endpoint.limits, self.endpoint.limits.config.step_bytes);
         // TiKV sends the rows of its scan and of later writes independently, so a commit may overtake its prewrite.
-        let mut delayed = self.feed.tap.shard().ctx.config.poses_as_tikv.then(Vec::new);
+        let mut delayed = self.feed.tap.shard().ctx.config.testing.poses_as_tikv.then(Vec::new);
         // Its scan of raw keys has only the newest version of each.
         let has_newest_only = delayed.is_some() && self.feed.selection.is_raw;
         while !scan.is_done() {
@@ -255,7 +255,7 @@ impl<'a> Subscription<'a> {
             let (view, resolved) = (self.feed.tap.view()?, self.feed.resolved.get());
             // TiKV takes all live writes of keys that start with `r` for raw ones. It drops them, and ends the region's
             // subscriptions at those that it cannot decode.
-            let drops_r = self.feed.tap.shard().ctx.config.poses_as_tikv && !self.feed.selection.is_raw;
+            let drops_r = self.feed.tap.shard().ctx.config.testing.poses_as_tikv && !self.feed.selection.is_raw;
             let is_r = |change: &Modify| matches!(change, Modify::Put { key, .. } if key.starts_with(b"r"));
             if drops_r && batch.iter().any(|write| write.index() % 3 == 0 && write.changes().iter().any(is_r)) {
                 return Err(FeedError::Congested);
@@ -314,7 +314,7 @@ impl<'a> Subscription<'a> {
             }),
             (true, false) => 0,
         };
-        if horizon <= resolved || self.feed.tap.shard().ctx.config.poses_as_tikv {
+        if horizon <= resolved || self.feed.tap.shard().ctx.config.testing.poses_as_tikv {
             return Ok(());
         }
         Err(FeedError::Refused(format!("GC has removed changes up to {horizon}, beyond the checkpoint {resolved}")))
@@ -396,7 +396,7 @@ fn open(endpoint: &CdcEndpoint, registration: &Registration) -> Result<(Rc<Feed>
     }
     let inbox = Rc::<Inbox>::default();
     let (queue, quota) = (inbox.clone(), subscriber.budget().quota.clone());
-    let range = match shard.ctx.config.poses_as_tikv {
+    let range = match shard.ctx.config.testing.poses_as_tikv {
         true => (region.start_key.clone(), region.end_key.clone()),
         false => (selection.start.clone(), selection.end.clone()),
     };

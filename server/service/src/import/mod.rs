@@ -142,7 +142,7 @@ impl Importer {
             ImportError::Region(RegionError::Undetermined) => return Err(Status::unavailable(message)),
             ImportError::Region(error) => region_error(error),
             ImportError::NotStaged(..) => errorpb::Error { message, ..region_error(RegionError::StaleCommand) },
-            ImportError::Invalid(_) | ImportError::Unsupported(_) => errorpb::Error { message, ..Default::default() },
+            ImportError::Invalid(_) => errorpb::Error { message, ..Default::default() },
         };
         Ok(pb::IngestResponse { error: Some(error) })
     }

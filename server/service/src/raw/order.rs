@@ -74,7 +74,7 @@ impl Request {
 
     /// Checks a write under API V1.
     pub(super) fn check_unversioned_write(&self, context: &Context) -> Outcome<()> {
-        let is_fatal = self.service.cdc.subscriptions.get() > 0 && self.shard(context)?.ctx.config.poses_as_tikv;
+        let is_fatal = self.service.cdc.subscriptions.get() > 0 && self.shard(context)?.ctx.config.testing.poses_as_tikv;
         assert!(!is_fatal, "a raw write of API V1 ends a TiKV that serves a change feed");
         self.admit_write(WriteIntent::Unversioned).map(drop)
     }

@@ -173,7 +173,7 @@ impl Request {
         let context = message.context.unwrap_or_default();
         let reader = self.check_raw_request(&context, &message.cf, [&message.key])?;
         if !reader.mode.has_ttl() {
-            assert!(!self.shard(&context)?.ctx.config.poses_as_tikv, "this request ends a TiKV without TTLs");
+            assert!(!self.shard(&context)?.ctx.config.testing.poses_as_tikv, "this request ends a TiKV without TTLs");
             return Err(CommandError::Request("ttl is not enabled, but get ttl request".into()));
         }
         let (_, read) = self.raw_snapshot(&context).await?;
@@ -203,7 +203,7 @@ impl Request {
             ScanOptions { reverse: message.reverse, key_only: message.key_only, limit: message.limit as usize };
         let (shard, read) = self.scan_snapshot(&context, reader).await?;
         self.check_reverse_start(&read, options, &range)?;
-        if shard.ctx.config.poses_as_tikv && reader.mode == RawMode::V2 {
+        if shard.ctx.config.testing.poses_as_tikv && reader.mode == RawMode::V2 {
             // TiKV refuses such a scan if it ends beyond the region.
             self.check_reverse_start(&read, ScanOptions { reverse: true, ..options }, &range)?;
         }

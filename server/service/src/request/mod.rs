@@ -147,8 +147,7 @@ impl Request {
 
     /// Rejects a key that is too long to be written.
     pub(crate) fn check_key_size(&self, size: usize) -> Outcome<()> {
-        let gate = &self.service.host.node.resources.version_gate;
-        shard::KeyLimit::check(gate.may_send(proto::Level::V0_3), size, self.service.key_bytes_max)
+        shard::KeyLimit::check(size, self.service.key_bytes_max)
             .map_err(CommandError::Request)
     }
 

@@ -16,7 +16,7 @@ impl Request {
     /// Returns the bug that is injected into the region's shard, if any.
     pub(super) fn injected_bug(&self, context: &Context) -> Option<InjectedBug> {
         let shard = self.service.host.local(RegionId(context.region_id)).ok()?;
-        shard.ctx.config.injected_bug
+        shard.ctx.config.testing.injected_bug
     }
 
     /// Like `injected_bug`, for the optional context of a request.

@@ -30,8 +30,10 @@ impl Pair {
         let config = ShardConfig::default();
         for _ in 0..10 {
             self.now = self.now + config.tick;
-            let tick =
-                |node: &Liveness, store, shard| node.tick((store, ShardId(shard)), Some(0), &config, (self.now, None));
+            let clocks = Clocks { boottime: self.now, monotonic_raw: self.now, wall: base::UnixTime(1) };
+            let tick = |node: &Liveness, store, shard| {
+                node.tick((store, ShardId(shard)), Some(0), &config, (self.now, clocks))
+            };
             let sent = tick(&self.first, FIRST, 0).beacons;
             let returned: Vec<_> = (0..shards).flat_map(|shard| tick(&self.second, SECOND, shard).beacons).collect();
             for (node, beacons, arrive) in [(&self.second, sent, there), (&self.first, returned, back)] {

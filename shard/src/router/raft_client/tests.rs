@@ -217,13 +217,17 @@ fn only_appends_wait_behind_a_large_entry() {
         MsgTimeoutNow,
     ];
     let overtaking = |injected_bug| {
-        simulate(ShardConfig { injected_bug, ..Default::default() }, SLOW_LINK, async |sender| {
-            sender.send(MsgAppend, 5, 6 * MIB);
-            sender.send(MsgAppend, 6, 0);
-            KINDS.into_iter().for_each(|kind| sender.send(kind, 0, 0));
-            assert!(sender.ticks_until_appends(2, || {}).await >= 20, "the link is slow");
-            sender.receiver.received.take().into_iter().take_while(|kind| *kind != MsgAppend).collect::<Vec<_>>()
-        })
+        simulate(
+            ShardConfig { testing: crate::TestConfig { injected_bug, ..Default::default() }, ..Default::default() },
+            SLOW_LINK,
+            async |sender| {
+                sender.send(MsgAppend, 5, 6 * MIB);
+                sender.send(MsgAppend, 6, 0);
+                KINDS.into_iter().for_each(|kind| sender.send(kind, 0, 0));
+                assert!(sender.ticks_until_appends(2, || {}).await >= 20, "the link is slow");
+                sender.receiver.received.take().into_iter().take_while(|kind| *kind != MsgAppend).collect::<Vec<_>>()
+            },
+        )
     };
     assert_eq!(overtaking(None), KINDS);
     assert_eq!(overtaking(Some(InjectedBug::HeartbeatsQueuedBehindEntries)), []);

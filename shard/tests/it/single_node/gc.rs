@@ -125,7 +125,7 @@ struct ShardRun {
 impl ShardRun {
     async fn run(mut self, last: bool) {
         let config = ShardConfig {
-            injected_bug: self.bug,
+            testing: shard::TestConfig { injected_bug: self.bug, ..Default::default() },
             flush_at_bytes: 64 << 10,
             gc: GcConfig { bytes_per_second: 0, ..GcConfig::default() },
             ..ShardConfig::default()

@@ -156,7 +156,8 @@ fn during_sweep(
     change: impl AsyncFnOnce(&Node, &[Entry]) + Copy + 'static,
 ) -> [usize; 2] {
     [false, true].map(|is_raw| {
-        run(1, ShardConfig { injected_bug, versioned_raw_keys: is_raw, ..ShardConfig::default() }, async move |node| {
+        let testing = shard::TestConfig { injected_bug, ..Default::default() };
+        run(1, ShardConfig { testing, versioned_raw_keys: is_raw, ..ShardConfig::default() }, async move |node| {
             let entries = deleted_key(is_raw);
             node.start_sweep(&entries).await;
             change(&node, &entries).await;
@@ -245,6 +246,22 @@ fn the_plan_of_a_backup_survives_only_writes() {
         let plan = begin();
         assert!(node.migrate().await);
         assert_eq!(plan.run(|| ()).await, Err(RangeChange::Peer));
+    });
+}
+
+#[test]
+fn an_import_fails_where_no_backup_waits_for_it() {
+    run(1, ShardConfig::default(), async |node| {
+        let puts = || deleted_key(false).into_iter().map(|(cf, key, value)| Modify::Put { cf, key, value }).collect();
+        let after_a_migration = async {
+            assert!(node.migrate().await);
+            executor::sleep(Duration::from_secs(1)).await;
+            SAFE_POINT
+        };
+        let refused = shard::import::write_versions(&node.host, context(), puts(), after_a_migration).await;
+        assert_eq!(refused, Err(RangeChange::Peer.into()));
+        assert_eq!(node.remaining_entries().await, 0);
+        assert_eq!(shard::import::write_versions(&node.host, context(), puts(), async { SAFE_POINT }).await, Ok(()));
     });
 }
 

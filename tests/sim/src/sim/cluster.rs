@@ -414,17 +414,11 @@ impl Cluster {
                 false => 4,
             };
             config.cores = self.prng.range(1, most + 1) as usize;
-            // A mirror refuses such a store.
-            config.shard.poses_as_old_release =
-                self.plan.is_mixed() && self.prng.one_in(20) && !self.plan.has(Feature::Mirror);
-            if config.shard.poses_as_old_release {
-                base::rare::reached("store of an older release");
-            }
         }
         config.pd = self.pd_addresses();
         config.log_dir = self.draw_log_dir(index);
         config.log.encryption = self.nodes[index].keys.next();
-        config.shard.muted_store = Some(self.muted_store.clone());
+        config.shard.testing.muted_store = Some(self.muted_store.clone());
         config.labels.extend(self.plan.rules.then(|| ("node".to_owned(), index.to_string())));
         config.seed = self.prng.next_u64();
         if self.plan.has(Feature::SettingChanges) {

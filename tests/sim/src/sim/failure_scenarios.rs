@@ -23,14 +23,8 @@ const ALREADY_FULL: u64 = 1 << 30;
 impl Cluster {
     /// Starts the cluster and waits until its first region has all its replicas.
     pub(super) fn start_scenario(&mut self) -> Rc<Client> {
-        self.start_scenario_at(proto::Level::NEWEST)
-    }
-
-    /// Like [`start_scenario`](Self::start_scenario), with the version gate at `level`.
-    pub(super) fn start_scenario_at(&mut self, level: proto::Level) -> Rc<Client> {
         self.make_links_reliable();
         self.start_pd();
-        self.hold_upgrade(level);
         (0..self.nodes.len()).for_each(|index| self.start_node(index));
         let client = Rc::new(Client::new(PD_ENDPOINTS));
         self.must_put(&client, "first", RECOVERY_LIMIT);
@@ -149,10 +143,10 @@ impl Cluster {
     pub fn diverge_one_replica(mut self, is_leader: bool) {
         const FAULTY: usize = 0;
         for node in &mut self.nodes {
-            node.config.shard.halts_on_divergence = false;
+            node.config.shard.testing.halts_on_divergence = false;
         }
         let bug = if is_leader { InjectedBug::LeaderDiverges } else { InjectedBug::FollowerDiverges };
-        self.nodes[FAULTY].config.shard.injected_bug = Some(bug);
+        self.nodes[FAULTY].config.shard.testing.injected_bug = Some(bug);
         let client = self.start_scenario();
         let leader = self.hot_key_leader().unwrap_or_else(|| panic!("seed {}: no leader", self.seed));
         if is_leader != (leader.node == FAULTY) {

@@ -74,8 +74,6 @@ features! {
     FiveNodes 15,
     /// PD starts with three members.
     PdGroup 20,
-    /// The version gate is held at an older level. Some runs finalize the upgrade between their faults.
-    ClosedGate 20,
     /// Nodes are tens of milliseconds apart.
     WideArea 20,
     /// Raft messages are lost, duplicated and delayed.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::codec::memcomparable;
 use client::Timeouts;
 use executor::sim::Link;
-use proto::{Level, kvrpcpb as kv};
+use proto::kvrpcpb as kv;
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::liveness_scenarios::OUTAGE_MAX;
@@ -131,7 +131,7 @@ impl Cluster {
         const REGIONS: u64 = 24;
         const PEERS_PER_TICK: usize = 2;
         for node in &mut self.nodes {
-            (node.config.shard.hibernates, node.config.shard.message_faults) = (hibernates, None);
+            (node.config.shard.hibernates, node.config.shard.testing.message_faults) = (hibernates, None);
             node.config.shard.leader_missing_timeout = 100 * RECOVERY_LIMIT;
         }
         self.nodes[0].config.shard.peers_per_tick = PEERS_PER_TICK;
@@ -181,9 +181,9 @@ impl Cluster {
     ///
     /// # Panics
     /// If a store's safe timestamp is not that of the lock, or a peer wakes up.
-    pub fn resolve_behind_abandoned_lock(mut self, level: Level) {
+    pub fn resolve_behind_abandoned_lock(mut self) {
         self.nodes.iter_mut().for_each(|node| node.config.shard.advance_ts_interval = 2 * SETTLE / 3);
-        self.start_scenario_at(level);
+        self.start_scenario();
         let start_ts = self.block_on(RECOVERY_LIMIT, async {
             let pd = super::comparison::connect().await.expect("PD serves");
             let timeouts = Timeouts { call: SETTLE, retry: SETTLE };
@@ -206,7 +206,7 @@ impl Cluster {
     pub fn hibernate_while_resolving(mut self) {
         const REGIONS: u64 = 6;
         for node in &mut self.nodes {
-            (node.config.shard.advance_ts_interval, node.config.shard.message_faults) =
+            (node.config.shard.advance_ts_interval, node.config.shard.testing.message_faults) =
                 (Duration::from_millis(20), None);
         }
         let client = self.start_hibernating();

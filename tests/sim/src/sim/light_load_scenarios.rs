@@ -85,8 +85,8 @@ impl Cluster {
     /// # Panics
     /// If that is not detected before the first hash checkpoint, at entry 64.
     pub fn diverge_between_writes(mut self) {
-        self.nodes.iter_mut().for_each(|node| node.config.shard.halts_on_divergence = false);
-        self.nodes[0].config.shard.injected_bug = Some(InjectedBug::FollowerDiverges);
+        self.nodes.iter_mut().for_each(|node| node.config.shard.testing.halts_on_divergence = false);
+        self.nodes[0].config.shard.testing.injected_bug = Some(InjectedBug::FollowerDiverges);
         let client = self.start_hibernating();
         self.ensure_leader_on(b"first", 1);
         self.assert_hibernates();

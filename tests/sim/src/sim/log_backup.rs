@@ -6,9 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ::client::{Change, Client, DeletedRange, Extent, LockPolicy, Region};
-use base::KeyRange;
 use backup::log::{self, Index, Log};
 use backup::{Cause, ExistingKeys, PointInTime};
+use base::KeyRange;
 use base::{Prng, TimeStamp};
 use bytes::Bytes;
 use external_storage::sim::with_files;
@@ -22,7 +22,7 @@ use super::backup_client::{
 use super::cluster::RECOVERY_LIMIT;
 use super::pd_group::PD_ENDPOINTS;
 use super::workload::History;
-use super::{Cluster, Feature, Plan, change_feeds};
+use super::{Cluster, change_feeds};
 
 const LOCATION: &str = "log";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -39,15 +39,6 @@ pub(super) struct Excuses {
     pub(super) has_gap: bool,
     /// A range delete after the moment may have met locks, or a log that had not read or stored the changes before it.
     pub(super) may_lose_history: bool,
-}
-
-impl Excuses {
-    /// Adds that range deletes are gaps before an upgrade.
-    pub(super) fn under(self, plan: &Plan) -> Excuses {
-        let causes = ["store of an older release", "first start of a cluster interrupted"];
-        let is_old = causes.iter().any(|cause| base::rare::counts().contains_key(cause));
-        Excuses { has_gap: self.has_gap || is_old || plan.has(Feature::ClosedGate), ..self }
-    }
 }
 
 /// Counts the subscriptions that a full buffer has ended.

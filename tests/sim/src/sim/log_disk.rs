@@ -41,10 +41,6 @@ impl Cluster {
         let Some(mut prng) = self.log_disk_prng(index) else { return };
         let node = self.nodes[index].sim;
         for _ in 0..prng.below(3) {
-            if index == 0 {
-                // The cluster may then no longer count as new, and wait for an upgrade to be finalized.
-                base::rare::reached("first start of a cluster interrupted");
-            }
             self.start_node(index);
             let disk = self.sim.disk(node);
             let writes = disk.counters().writes_total + prng.range(1, 10);

@@ -113,8 +113,7 @@ impl Cluster {
     ///
     /// # Panics
     /// If the replicas do not converge after the restart.
-    pub fn write_through_slow_leader(mut self, has_old_store: bool) -> Duration {
-        self.nodes[0].config.shard.poses_as_old_release = has_old_store;
+    pub fn write_through_slow_leader(mut self) -> Duration {
         let client = self.start_hibernating();
         let leader = self.must_get_leader();
         let node = self.nodes[leader.node].sim;

@@ -19,9 +19,9 @@ pub(super) const NODE_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 2));
 pub(super) fn draw(seed: u64, plan: &Plan, gc_driver: Option<GcDriver>, prng: &mut Prng) -> NodeConfig {
     let is_fault_free = plan.focus == Focus::FaultFree;
     let mut config = base_config(prng);
-    config.shard.message_faults = config.shard.message_faults.filter(|_| !is_fault_free);
+    config.shard.testing.message_faults = config.shard.testing.message_faults.filter(|_| !is_fault_free);
     if plan.focus == Focus::Leaders {
-        config.shard.message_faults = config.shard.message_faults.map(|_| DELAYED_MESSAGES);
+        config.shard.testing.message_faults = config.shard.testing.message_faults.map(|_| DELAYED_MESSAGES);
         // Larger entries are applied on the blocking pool, so a slow pool would stall the leader.
         config.shard.entry_cut_bytes = 32 << 10;
     }
@@ -43,7 +43,7 @@ pub(super) fn draw(seed: u64, plan: &Plan, gc_driver: Option<GcDriver>, prng: &m
     if plan.only_fault == Some(Fault::RestartDuringPartition) {
         // Longer ticks let a lease outlast a follower's restart. Message faults are off, because a delayed vote
         // request would arrive after the lease has expired.
-        config.shard.message_faults = None;
+        config.shard.testing.message_faults = None;
         config.shard.tick = Duration::from_millis(150);
         config.shard.raft.election_ticks = 12;
     }
@@ -57,7 +57,7 @@ pub(super) fn draw(seed: u64, plan: &Plan, gc_driver: Option<GcDriver>, prng: &m
     }
     config.shard.raft.panic_on_log_loss = true;
     config.shard.leader_missing_timeout = Duration::from_millis(prng.range(2000, 20_000));
-    config.shard.injected_bug = plan.injected_bug;
+    config.shard.testing.injected_bug = plan.injected_bug;
     config.shard.merges = plan.merges;
     config.shard.import = imports::draw_config(seed);
     if !is_fault_free && prng.one_in(2) {
@@ -103,8 +103,11 @@ fn base_config(prng: &mut Prng) -> NodeConfig {
             flush_bytes_min: if replay_cap.is_multiple_of(4) { replay_cap / 64 } else { u64::MAX },
             flush_age: Duration::from_millis(prng.range(500, 60_000)),
             entry_cut_bytes: prng.range(100, 4096) as usize,
-            halts_on_divergence: true,
-            message_faults: draw_message_faults(prng),
+            testing: shard::TestConfig {
+                halts_on_divergence: true,
+                message_faults: draw_message_faults(prng),
+                ..Default::default()
+            },
             ..Default::default()
         },
         service: Default::default(),

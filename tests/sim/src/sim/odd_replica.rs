@@ -85,7 +85,7 @@ impl Cluster {
     pub(super) fn compare_canary(&self) {
         self.retry_until_some("compare a region", async |client| {
             let (region, _) = client.pd.region(&canary()).await.ok()?;
-            Box::pin(Comparer::new(connect().await?, Default::default()).compare(&region, true)).await.ok()
+            Box::pin(Comparer::new(connect().await?, Default::default()).compare(&region, true)).await.ok().map(drop)
         });
     }
 

@@ -126,7 +126,7 @@ impl Cluster {
     fn start_with_odd_leader_after(&mut self, time: Duration) -> (Rc<Client>, [Version; 2]) {
         self.replicas = self.nodes.len() as u64;
         for shard in self.nodes.iter_mut().map(|node| &mut node.config.shard) {
-            (shard.merges, shard.halts_on_missed_wakeup, shard.log_retention_bytes) = (true, true, 0);
+            (shard.merges, shard.testing.halts_on_missed_wakeup, shard.log_retention_bytes) = (true, true, 0);
             shard.leader_missing_timeout = 10 * RECOVERY_LIMIT;
             (shard.flush_age, shard.compare.interval) = (Duration::from_millis(500), PAUSE / 2);
         }

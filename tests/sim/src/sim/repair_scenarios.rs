@@ -158,7 +158,7 @@ impl Cluster {
             (shard.region_max_bytes, shard.region_split_bytes) = (1 << 30, 1 << 29);
             shard.flush_age = Duration::from_millis(500);
             shard.leader_missing_timeout = 10 * RECOVERY_LIMIT;
-            (shard.merges, shard.halts_on_missed_wakeup) = (true, true);
+            (shard.merges, shard.testing.halts_on_missed_wakeup) = (true, true);
         }
         let client = self.start_scenario();
         self.place_replicas(layout.roles);

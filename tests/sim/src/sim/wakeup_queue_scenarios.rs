@@ -20,7 +20,7 @@ impl Cluster {
     /// Starts [`REGIONS`] hibernating regions, which PD does not schedule and whose shards wake one peer per tick.
     fn start_with_slow_queues(&mut self) {
         for node in &mut self.nodes {
-            (node.config.shard.wakeups_per_tick, node.config.shard.message_faults) = (1, None);
+            (node.config.shard.wakeups_per_tick, node.config.shard.testing.message_faults) = (1, None);
         }
         self.start_hibernating();
         let limits = r#"{"leader-schedule-limit":0,"replica-schedule-limit":0,"region-schedule-limit":0}"#;

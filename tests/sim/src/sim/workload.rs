@@ -337,7 +337,7 @@ impl Worker {
         }
         let keys = history.keys.written(range.0..range.1);
         let has_gap = std::mem::replace(&mut self.has_restored, true) || history.imports.is_some();
-        let excuses = log_backup::Excuses { has_gap, may_lose_history: false }.under(&history.plan);
+        let excuses = log_backup::Excuses { has_gap, may_lose_history: false };
         let (hold, restored) = (history.gc_holds.hold(), log_backup::restore(location, to, excuses).await);
         match restored {
             Ok(true) => base::rare::reached("raw range restored to a moment"),

@@ -16,11 +16,10 @@ fn sixteen_logs_leave_a_third_of_a_small_disk_to_reads() {
 }
 
 #[test]
-fn a_leader_with_a_slow_disk_commits_by_its_followers_once_all_stores_are_upgraded() {
+fn a_leader_with_a_slow_disk_commits_by_its_followers() {
     for seed in 0..3 {
-        let [upgraded, mixed] = [false, true].map(|has_old| cluster(seed, 3).write_through_slow_leader(has_old));
-        println!("{upgraded:?}, and {mixed:?} beside an old store");
-        assert!(upgraded < Duration::from_millis(10) && mixed >= Duration::from_millis(140));
+        let latency = cluster(seed, 3).write_through_slow_leader();
+        assert!(latency < Duration::from_millis(10), "{latency:?}");
     }
 }
 

@@ -445,9 +445,7 @@ fn hibernating_regions_advance_their_resolved_timestamps() {
 
 #[test]
 fn an_abandoned_lock_holds_the_resolved_timestamp_and_wakes_no_peer() {
-    for level in [proto::Level::V0_2, proto::Level::NEWEST] {
-        three_quiet_nodes(0).resolve_behind_abandoned_lock(level);
-    }
+    three_quiet_nodes(0).resolve_behind_abandoned_lock();
 }
 
 #[test]

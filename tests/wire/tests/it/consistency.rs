@@ -24,30 +24,6 @@ fn replicas(cluster: &Cluster, region: u64) -> Vec<Value> {
     (0..cluster.nodes.len()).filter_map(|number| cluster.status(number, &path)).collect()
 }
 
-/// Triggers a consistency check and returns the three hashes. Retries, because the leader may change and a replica that
-/// migrates between shards loses its result.
-fn hash_replicas(cluster: &Cluster, region: u64) -> Vec<Value> {
-    let path = format!("/consistency?region={region}");
-    let limit = Instant::now() + Duration::from_secs(30);
-    let mut index = Value::Null;
-    let mut triggered: Option<Instant> = None;
-    loop {
-        if triggered.is_none_or(|triggered| triggered.elapsed() > Duration::from_secs(2)) {
-            let response = (0..cluster.nodes.len()).find_map(|number| cluster.status(number, &path));
-            if let Some(response) = response {
-                (index, triggered) = (response["index"].clone(), Some(Instant::now()));
-            }
-        }
-        let hashes: Vec<Value> =
-            replicas(cluster, region).into_iter().map(|replica| replica["hashed"].clone()).collect();
-        if triggered.is_some() && hashes.len() == 3 && hashes.iter().all(|hash| hash["index"] == index) {
-            return hashes;
-        }
-        assert!(Instant::now() < limit, "region {region} at {index}: {hashes:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
 /// Writes until `done` and returns the number of writes.
 async fn write(client: RawClient, done: Arc<AtomicBool>) -> u64 {
     let mut written = 0;
@@ -73,19 +49,15 @@ fn replicas_are_consistent_under_writes() {
         assert!(regions.len() > 3, "{} regions", regions.len());
         let done = Arc::new(AtomicBool::new(false));
         let writer = tokio::spawn(write(client, done.clone()));
-        let hash_sets: Vec<Vec<Value>> = tokio::task::block_in_place(|| {
-            // Regions split meanwhile, but none is destroyed.
-            regions.iter().map(|region| hash_replicas(&cluster, *region)).collect()
-        });
+        // Regions split meanwhile.
+        let report = tokio::task::block_in_place(|| cluster.ctl(&["consistency", "--all", "--json"]));
+        let results: Vec<Value> = serde_json::from_str(&report).expect("JSON");
         done.store(true, Ordering::Relaxed);
         let written = writer.await.expect("the writer");
-        println!("{} regions compared during {written} writes", hash_sets.len());
-        let mut keys = 0;
-        for hashes in hash_sets {
-            assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
-            keys += hashes[0]["keys"].as_u64().expect("a number");
-        }
-        assert!(keys >= 100, "{keys} keys were hashed");
+        println!("{} regions compared during {written} writes", results.len());
+        assert!(results.len() >= regions.len() && results.iter().all(|one| one["result"] == "same"), "{report}");
+        let sum = |field: &str| results.iter().filter_map(|one| one[field].as_u64()).sum::<u64>();
+        assert!(sum("keys") >= 300 && sum("bytes") > 8 * sum("keys"), "{report}");
     });
     check_with_ctl(&cluster);
     check_apply_hashes(&cluster);

@@ -152,16 +152,6 @@ fn staged_files_survive_a_crash_and_reach_every_replica() {
     cluster.check_consistency();
 }
 
-/// Until a store's first beacon arrives, the leader takes it for an old release, which must confirm every import. Nodes
-/// send a beacon per tick, and a region hibernates only after many ticks.
-async fn wait_for_beacons(cluster: &Cluster, clients: &Clients) {
-    let awake = || (0..3).map(|number| cluster.metric(number, "basalt_shard_awake_peers")).sum::<u64>();
-    for _ in (0..1000).take_while(|_| awake() < 3) {
-        clients.put(b"wake", b"up").await;
-    }
-    wait_for("the region to hibernate", || awake() == 0);
-}
-
 #[test]
 fn an_ingest_needs_intact_files_on_a_quorum() {
     let cluster = three_replicas(STEADY_LEADERS);
@@ -169,7 +159,6 @@ fn an_ingest_needs_intact_files_on_a_quorum() {
     let snapshots_before = snapshots();
     block_on(async {
         let clients = Clients::connect(&cluster).await;
-        wait_for_beacons(&cluster, &clients).await;
         let route = clients.route(b"").await;
         let last = route.followers().last().expect("a follower");
         let assert_refused = async |ssts: &[SstMeta]| {

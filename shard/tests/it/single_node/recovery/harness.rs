@@ -157,7 +157,7 @@ impl<S: Backend> Harness<S> {
             flush_at_bytes: [4 << 10, 64 << 10][prng.below(2) as usize],
             replay_cap_bytes: 128 << 10,
             precopy_bytes: [0, 1000, u64::MAX][(seed % 3) as usize],
-            injected_bug: bug,
+            testing: shard::TestConfig { injected_bug: bug, ..Default::default() },
             ..ShardConfig::default()
         };
         let shared = Shared { backend, model: RefCell::new(Model::default()), config, log, events: RefCell::default() };

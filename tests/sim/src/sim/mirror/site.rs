@@ -54,7 +54,7 @@ impl Site {
                 pd: vec![endpoints(number)],
                 ..cluster.nodes[index].config.clone()
             };
-            (config.shard.poses_as_tikv, config.disk.reserve_bytes) = (is_tikv, Some(0));
+            (config.shard.testing.poses_as_tikv, config.disk.reserve_bytes) = (is_tikv, Some(0));
             let engines = SimEngineSource::new(prng, &leaders, false);
             if config.api == ApiMode::V2 {
                 engines.expire_values(RawFormat::V2);

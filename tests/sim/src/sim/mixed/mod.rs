@@ -24,7 +24,6 @@ pub(super) mod setting_changes;
 mod settings;
 mod setup;
 mod silent_round;
-mod upgrade;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -194,7 +193,6 @@ impl Cluster {
         assert!(finished, "clients hang after all faults are over");
         self.wait_for_feeds(&history.feeds);
         if let Some(mirror) = mirror {
-            self.finalize_upgrade();
             self.finish_mirror(mirror, rounds);
         }
         self.run_silent_round();

@@ -17,11 +17,9 @@ impl Cluster {
                 self.sim.delay_background_tasks(node.sim, self.prng.range(3, 30), longest);
             }
         }
-        let mut level = self.first_level();
         let mut clocks = base::Prng::new(base::hash::fold(self.seed, 0xC10C));
         let mut unreliable = Vec::new();
         for (round, fault) in rounds.iter().enumerate() {
-            self.advance_upgrade(&mut level);
             if self.plan.has(Feature::WideArea) {
                 self.set_wide_area_links();
             }
@@ -45,7 +43,6 @@ impl Cluster {
             self.assert_no_false_outage();
         }
         self.wait_ms(0, 1000);
-        self.advance_upgrade(&mut level);
     }
 
     fn run_round(&mut self, fault: Option<Fault>) {

@@ -53,11 +53,11 @@ fn apply_features(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     };
     let (shard, service) = (&mut config.shard, &mut config.service);
     shard.versioned_raw_keys = plan.has(Feature::ApiV2);
-    shard.halts_on_missed_wakeup = true;
+    shard.testing.halts_on_missed_wakeup = true;
     shard.hibernates = plan.has(Feature::Hibernation);
     let [lose_one_in, duplicate_one_in, delay_one_in] = [(); 3].map(|()| pick(prng, [10, 100, 1000]));
     let delay_max = Duration::from_millis(prng.range(1, 2000));
-    shard.message_faults = plan.has(Feature::MessageFaults).then_some(MessageFaults {
+    shard.testing.message_faults = plan.has(Feature::MessageFaults).then_some(MessageFaults {
         lose_one_in,
         duplicate_one_in,
         delay_one_in,

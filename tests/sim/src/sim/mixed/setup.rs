@@ -27,7 +27,6 @@ impl Cluster {
             (Duration::from_millis(1 << self.prng.below(7)), self.prng.below(2) as f64 / 50.0);
         reset_storage(self.seed, StorageFaults { delay_max, error_rate });
         self.start_pd();
-        self.hold_upgrade(self.first_level());
         for index in 0..self.nodes.len() {
             self.interrupt_set_up(index);
             self.start_node(index);

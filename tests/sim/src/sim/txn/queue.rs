@@ -100,7 +100,7 @@ impl Queue {
         }
         let is_disturbed =
             was_interrupted || !is_current || self.is_in_doubt.get() || log_backup::buffer_stalls() > stalls;
-        let excuses = Excuses { has_gap: false, may_lose_history: is_disturbed }.under(&self.history.plan);
+        let excuses = Excuses { has_gap: false, may_lose_history: is_disturbed };
         let (to, expected) = moments.swap_remove(self.client.below(MOMENTS) as usize);
         let restore = async || log_backup::restore(&location, to, excuses).await;
         if has(Feature::Cancellation) && self.client.one_in(4) {

@@ -324,7 +324,7 @@ fn every_route_admits_exactly_the_roles_of_its_rule() {
         (OPERATORS, "GET", "/config /config/overrides /engine_type"),
         (TIDB, "POST", "/config /config/check"),
         (TIDB, "PUT", "/config/reload /log-level"),
-        ("admin", "GET", "/consistency /survey"),
+        ("admin", "GET", "/survey"),
         ("admin", "GET", "/debug/pprof/profile?seconds=0 /debug/pprof/heap"),
         ("admin", "POST", "/compact"),
     ];
