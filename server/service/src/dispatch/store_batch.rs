@@ -14,6 +14,7 @@ use proto::shallow::tag;
 
 use super::router::unless_cancelled;
 use crate::request::Request;
+use crate::txn::coprocessor::coprocess_region;
 use crate::types::memory_quota::RESPONSE_BYTES_MAX;
 use crate::types::response::Outcome;
 
@@ -24,41 +25,40 @@ const BATCHED_BYTES_MAX: usize = 1 << 20;
 /// The tasks that are started between two yields. A small task runs to its end without yielding.
 const STARTS_PER_POLL: usize = 8;
 
-impl Request {
-    pub(super) async fn coprocess(&mut self, mut message: cop::Request) -> Outcome<cop::Response> {
-        if message.tasks.is_empty() {
-            return self.coprocess_region(&Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message))).await;
-        }
-        let (service, arrived, deadline) = (self.service.clone(), self.tracker.arrived, self.deadline);
-        let (cancellation, origin) = (self.cancellation.clone(), self.origin.nested());
-        let (plan_bytes, mut total) = (message.data.len(), 0);
-        let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX).take_while(|task| {
-            total += plan_bytes + task.encoded_len();
-            total <= BATCHED_BYTES_MAX
-        });
-        let message = Arc::new(PoolDrop::new(self.are_many(message.ranges.len()), message));
-        // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
-        let batched = tasks.map(async |task| {
-            let task_id = task.task_id;
-            let body = request_of(task, &message).encode_to_vec().into();
-            let call = service.call(tag::COPROCESSOR, body, arrived, deadline, origin);
-            task_response(task_id, unless_cancelled(cancellation.clone(), call).await?.ok()?)
-        });
-        let (mut response, batched) = if message.execute_batch_tasks_serially {
-            let response = self.coprocess_region(&message).await?;
-            (response, Box::pin(futures_util::stream::iter(batched).then(identity).collect()).await)
-        } else {
-            let (response, batched) = join(self.coprocess_region(&message), join_staggered(batched)).await;
-            (response?, batched)
-        };
-        let mut bytes = response.data.len();
-        let fits = |task: &cop::StoreBatchTaskResponse| {
-            bytes += task.data.len();
-            bytes as u64 <= RESPONSE_BYTES_MAX
-        };
-        response.batch_responses = batched.into_iter().flatten().take_while(fits).collect();
-        Ok(response)
+pub(super) async fn coprocess(request: &mut Request, mut message: cop::Request) -> Outcome<cop::Response> {
+    if message.tasks.is_empty() {
+        return coprocess_region(request, &Arc::new(PoolDrop::new(request.are_many(message.ranges.len()), message)))
+            .await;
     }
+    let (service, arrived, deadline) = (request.service.clone(), request.tracker.arrived, request.deadline);
+    let (cancellation, origin) = (request.cancellation.clone(), request.origin.nested());
+    let (plan_bytes, mut total) = (message.data.len(), 0);
+    let tasks = std::mem::take(&mut message.tasks).into_iter().take(BATCHED_TASKS_MAX).take_while(|task| {
+        total += plan_bytes + task.encoded_len();
+        total <= BATCHED_BYTES_MAX
+    });
+    let message = Arc::new(PoolDrop::new(request.are_many(message.ranges.len()), message));
+    // The regions of a batch's tasks may be on other cores, so each is routed like a request of its own.
+    let batched = tasks.map(async |task| {
+        let task_id = task.task_id;
+        let body = request_of(task, &message).encode_to_vec().into();
+        let call = service.call(tag::COPROCESSOR, body, arrived, deadline, origin);
+        task_response(task_id, unless_cancelled(cancellation.clone(), call).await?.ok()?)
+    });
+    let (mut response, batched) = if message.execute_batch_tasks_serially {
+        let response = coprocess_region(request, &message).await?;
+        (response, Box::pin(futures_util::stream::iter(batched).then(identity).collect()).await)
+    } else {
+        let (response, batched) = join(coprocess_region(request, &message), join_staggered(batched)).await;
+        (response?, batched)
+    };
+    let mut bytes = response.data.len();
+    let fits = |task: &cop::StoreBatchTaskResponse| {
+        bytes += task.data.len();
+        bytes as u64 <= RESPONSE_BYTES_MAX
+    };
+    response.batch_responses = batched.into_iter().flatten().take_while(fits).collect();
+    Ok(response)
 }
 
 /// Runs `tasks` concurrently and returns their results in order. It yields between the starts of many tasks.

@@ -48,57 +48,56 @@ impl Stamp {
     }
 }
 
-impl Request {
-    pub(crate) async fn stamp(&self, context: &Context, reader: RawReader) -> Outcome<Stamp> {
-        let (mut stamp, service) = (Stamp::default(), &self.service);
-        if reader.mode != RawMode::V2 {
-            self.check_unversioned_write(context)?;
-            return Ok(stamp);
+pub(crate) async fn take_stamp(request: &Request, context: &Context, reader: RawReader) -> Outcome<Stamp> {
+    let (mut stamp, service) = (Stamp::default(), &request.service);
+    if reader.mode != RawMode::V2 {
+        check_unversioned_write(request, context)?;
+        return Ok(stamp);
+    }
+    // Before the timestamp, which a standby's PD may not have to spare.
+    stamp.permit = Some(request.admit_write(WriteIntent::New)?);
+    loop {
+        stamp.ts = service.causal_ts.next(&service.host, RegionId(context.region_id)).await?;
+        if stamp.turn.is_some() || service.write_turns.is_empty() {
+            break;
         }
-        // Before the timestamp, which a standby's PD may not have to spare.
-        stamp.permit = Some(self.admit_write(WriteIntent::New)?);
-        loop {
-            stamp.ts = service.causal_ts.next(&service.host, RegionId(context.region_id)).await?;
-            if stamp.turn.is_some() || service.write_turns.is_empty() {
-                break;
-            }
-            self.keep_turn(context, &mut stamp).await?;
-        }
-        // The timestamp is above the region's versions only if this core serves the region now. The write's own check
-        // may come after a wait for flow control, during which the peer can be elected.
-        stamp.term = Some(self.shard(context)?.check_accepts_write(context)?);
-        stamp.in_flight = Some(service.causal_ts.start_write(RegionId(context.region_id), stamp.ts));
-        stamp.pass = Some(service.fences.pass(RegionId(context.region_id)));
-        Ok(stamp)
+        keep_turn(request, context, &mut stamp).await?;
     }
+    // The timestamp is above the region's versions only if this core serves the region now. The write's own check
+    // may come after a wait for flow control, during which the peer can be elected.
+    stamp.term = Some(request.shard(context)?.check_accepts_write(context)?);
+    stamp.in_flight = Some(service.causal_ts.start_write(RegionId(context.region_id), stamp.ts));
+    stamp.pass = Some(service.fences.pass(RegionId(context.region_id)));
+    Ok(stamp)
+}
 
-    /// Checks a write under API V1.
-    pub(super) fn check_unversioned_write(&self, context: &Context) -> Outcome<()> {
-        let is_fatal = self.service.cdc.subscriptions.get() > 0 && self.shard(context)?.ctx.config.testing.poses_as_tikv;
-        assert!(!is_fatal, "a raw write of API V1 ends a TiKV that serves a change feed");
-        self.admit_write(WriteIntent::Unversioned).map(drop)
-    }
+/// Checks a write under API V1.
+pub(super) fn check_unversioned_write(request: &Request, context: &Context) -> Outcome<()> {
+    let is_fatal =
+        request.service.cdc.subscriptions.get() > 0 && request.shard(context)?.ctx.config.testing.poses_as_tikv;
+    assert!(!is_fatal, "a raw write of API V1 ends a TiKV that serves a change feed");
+    request.admit_write(WriteIntent::Unversioned).map(drop)
+}
 
-    /// Returns a fresh stamp that has the turn, once all writes with earlier ones are proposed.
-    pub(super) async fn stamp_in_order(&self, context: &Context, reader: RawReader) -> Outcome<Stamp> {
-        // The batch may be older than a moment that a user has noted just before. Without PD, the next call fails.
-        self.service.causal_ts.renew(&self.service.host, PD_TIMEOUT / 4).await;
-        let mut stamp = self.stamp(context, reader).await?;
-        stamp.pass = None;
-        self.keep_turn(context, &mut stamp).await?;
-        self.service.fences.drain(RegionId(context.region_id)).await?;
-        Ok(stamp)
-    }
+/// Returns a fresh stamp that has the turn, once all writes with earlier ones are proposed.
+pub(super) async fn stamp_in_order(request: &Request, context: &Context, reader: RawReader) -> Outcome<Stamp> {
+    // The batch may be older than a moment that a user has noted just before. Without PD, the next call fails.
+    request.service.causal_ts.renew(&request.service.host, PD_TIMEOUT / 4).await;
+    let mut stamp = take_stamp(request, context, reader).await?;
+    stamp.pass = None;
+    keep_turn(request, context, &mut stamp).await?;
+    request.service.fences.drain(RegionId(context.region_id)).await?;
+    Ok(stamp)
+}
 
-    /// Makes later writes wait until `stamp` is dropped. Does not suspend if nothing has since [`Request::stamp`].
-    pub(super) async fn keep_turn(&self, context: &Context, stamp: &mut Stamp) -> Outcome<()> {
-        if stamp.ts != 0 && stamp.turn.is_none() {
-            // The holder may wait for PD, and then for flow control.
-            let limit = PD_TIMEOUT + self.shard(context)?.ctx.config.busy_timeout;
-            let acquire = self.service.write_turns.acquire(LatchSet::of([context.region_id.to_be_bytes()]));
-            let busy = |_| RegionError::ServerIsBusy { reason: "large writes are queued".into(), backoff_ms: 100 };
-            stamp.turn = Some(Box::pin(executor::timeout(limit, acquire)).await.map_err(busy)?);
-        }
-        Ok(())
+/// Makes later writes wait until `stamp` is dropped. Does not suspend if nothing has since [`take_stamp`].
+pub(super) async fn keep_turn(request: &Request, context: &Context, stamp: &mut Stamp) -> Outcome<()> {
+    if stamp.ts != 0 && stamp.turn.is_none() {
+        // The holder may wait for PD, and then for flow control.
+        let limit = PD_TIMEOUT + request.shard(context)?.ctx.config.busy_timeout;
+        let acquire = request.service.write_turns.acquire(LatchSet::of([context.region_id.to_be_bytes()]));
+        let busy = |_| RegionError::ServerIsBusy { reason: "large writes are queued".into(), backoff_ms: 100 };
+        stamp.turn = Some(Box::pin(executor::timeout(limit, acquire)).await.map_err(busy)?);
     }
+    Ok(())
 }

@@ -1,6 +1,6 @@
 //! A request on the core of its region: its deadline, snapshots and memory. `serve` decodes it and encodes its response.
 //!
-//! A [`Request`] carries the deadline and the cost of one command, and each command is a method of it. A client may
+//! A [`Request`] carries the deadline and the cost of one command, which is a function in `raw` or `txn`. A client may
 //! cancel the command at any await, so work that must follow a write runs in a task of its own, unless the request
 //! [is detached](Request::is_detached).
 
@@ -147,8 +147,7 @@ impl Request {
 
     /// Rejects a key that is too long to be written.
     pub(crate) fn check_key_size(&self, size: usize) -> Outcome<()> {
-        shard::KeyLimit::check(size, self.service.key_bytes_max)
-            .map_err(CommandError::Request)
+        shard::KeyLimit::check(size, self.service.key_bytes_max).map_err(CommandError::Request)
     }
 
     pub(crate) fn storage_version(&self) -> &'static str {

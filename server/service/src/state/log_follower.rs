@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use base::RegionId;
 use bytes::Bytes;
-use shard::RegionError;
-use shard::import::OpenGap;
 
 use super::TikvService;
 
@@ -28,19 +26,11 @@ impl TikvService {
         self.log_follower.borrow().as_ref()?.upgrade()
     }
 
-    /// Lets the log read what a range delete will remove. Records a gap if the next leader might not log that delete.
-    pub(crate) async fn prepare_range_delete(
-        &self,
-        region: RegionId,
-        range: &(Bytes, Bytes),
-    ) -> Result<Option<OpenGap<'_>>, RegionError> {
-        if !self.host.node.resources.version_gate.may_send(proto::Level::V0_4) {
-            return OpenGap::new(&self.host, range.clone()).await.map(Some);
-        }
+    /// Lets the log read what a range delete will remove.
+    pub(crate) async fn prepare_range_delete(&self, region: RegionId, range: &(Bytes, Bytes)) {
         let deadline = executor::now() + CATCH_UP_WAIT;
         while executor::now() < deadline && self.log_follower().is_some_and(|log| log.is_catching_up(region, range)) {
             executor::sleep(POLL_INTERVAL).await;
         }
-        Ok(None)
     }
 }

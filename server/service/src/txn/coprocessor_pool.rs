@@ -80,53 +80,51 @@ impl Part {
     }
 }
 
-impl Request {
-    /// Runs `task` to its end. Returns it, and the parts that were split off from it in scan order.
-    pub(super) async fn run_in_pool(
-        &mut self,
-        task: Box<Task>,
-        view: RegionView,
-        slice: u64,
-    ) -> Outcome<(Box<Task>, Vec<Task>)> {
-        let mut waiting = vec![Part { task, positions: 0..PARTS_MAX, split_at_entries: 0 }];
-        let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
-        let (interrupt, mut jobs) = (base::CancelOnDrop::default(), RunningJobs::new(self.account.clone()));
-        loop {
-            for mut part in waiting.drain(..) {
-                self.wait_for_turn().await?;
-                self.wait_for_quota().await?;
-                // Reserve before reading: many tasks may be queued for the pool.
-                let share = part.task.bytes() + BYTES_PER_POOL_JOB;
-                reserved += share;
-                self.reserve_result(reserved)?;
-                let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
-                let (may_split, view) = (scans + 1 < SCANS_PER_CORE && self.background.is_none(), view.clone());
-                part.task.set_interrupt(Interrupt(Some(interrupt.0.clone()), jobs.observer()));
-                let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
-                running.push(self.scan_job(job));
-            }
-            let Ok(next) = executor::timeout(CANCELLATION_POLL, running.next()).await else {
-                jobs.poll();
-                self.check_deadline()?;
-                continue;
-            };
-            let Some((finished, cpu)) = next else { break };
-            self.tracker.offloaded += cpu;
-            jobs.finish(cpu);
-            let (mut part, step, rest, share) = finished?;
-            reserved -= share;
-            if step == Step::Done {
-                reserved += part.task.bytes();
-                // The task is finished after `interrupt` has been dropped.
-                part.task.set_interrupt(Interrupt::default());
-                done.push(part);
-            } else {
-                waiting.push(part);
-                waiting.extend(rest);
-            }
+/// Runs `task` to its end. Returns it, and the parts that were split off from it in scan order.
+pub(super) async fn run_in_pool(
+    request: &mut Request,
+    task: Box<Task>,
+    view: RegionView,
+    slice: u64,
+) -> Outcome<(Box<Task>, Vec<Task>)> {
+    let mut waiting = vec![Part { task, positions: 0..PARTS_MAX, split_at_entries: 0 }];
+    let (mut running, mut done, mut reserved) = (FuturesUnordered::new(), Vec::new(), 0);
+    let (interrupt, mut jobs) = (base::CancelOnDrop::default(), RunningJobs::new(request.account.clone()));
+    loop {
+        for mut part in waiting.drain(..) {
+            request.wait_for_turn().await?;
+            request.wait_for_quota().await?;
+            // Reserve before reading: many tasks may be queued for the pool.
+            let share = part.task.bytes() + BYTES_PER_POOL_JOB;
+            reserved += share;
+            request.reserve_result(reserved)?;
+            let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
+            let (may_split, view) = (scans + 1 < SCANS_PER_CORE && request.background.is_none(), view.clone());
+            part.task.set_interrupt(Interrupt(Some(interrupt.0.clone()), jobs.observer()));
+            let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
+            running.push(request.scan_job(job));
         }
-        done.sort_unstable_by_key(|part| part.positions.start);
-        let first = done.remove(0).task;
-        Ok((first, done.into_iter().map(|part| *part.task).collect()))
+        let Ok(next) = executor::timeout(CANCELLATION_POLL, running.next()).await else {
+            jobs.poll();
+            request.check_deadline()?;
+            continue;
+        };
+        let Some((finished, cpu)) = next else { break };
+        request.tracker.offloaded += cpu;
+        jobs.finish(cpu);
+        let (mut part, step, rest, share) = finished?;
+        reserved -= share;
+        if step == Step::Done {
+            reserved += part.task.bytes();
+            // The task is finished after `interrupt` has been dropped.
+            part.task.set_interrupt(Interrupt::default());
+            done.push(part);
+        } else {
+            waiting.push(part);
+            waiting.extend(rest);
+        }
     }
+    done.sort_unstable_by_key(|part| part.positions.start);
+    let first = done.remove(0).task;
+    Ok((first, done.into_iter().map(|part| *part.task).collect()))
 }

@@ -11,64 +11,61 @@ use proto::kvrpcpb::{self as kv, Context};
 use shard::locks::{remove_memory_locks, with_pessimistic_locks};
 use shard::{ApiMode, InjectedBug, RegionError, WriteIntent, WriteOptions, WriteResponse};
 
+use super::{check_length, check_txn_range};
 use crate::TikvService;
+use crate::raw::kinds::{detached, search_fenced};
 use crate::raw::write::allow_on_full_disk;
+use crate::raw::write::unsafe_retry_policy;
 use crate::request::Request;
 use crate::state::pd_clock::{PD_TIMEOUT, busy};
 use crate::types::response::{CommandError, Outcome};
 
-impl Request {
-    pub(crate) async fn kv_delete_range(
-        &mut self,
-        message: kv::DeleteRangeRequest,
-    ) -> Outcome<kv::DeleteRangeResponse> {
-        let context = allow_on_full_disk(message.context.clone());
-        self.check_txn_range(&context, &message.start_key, &message.end_key)?;
-        self.check_length(&message.start_key)?;
-        self.check_length(&message.end_key)?;
-        let changes = command::delete_range(&message);
-        let Some(Modify::DeleteRange { start, end, .. }) = changes.first().cloned() else {
-            self.leader_snapshot(&context).await?;
-            return Ok(kv::DeleteRangeResponse::default());
-        };
-        let retry = self.unsafe_retry_policy(&context, self.shard(&context)?.ctx.config.tick);
-        let (options, service) =
-            (WriteOptions { deadline: self.deadline, retry, ..Default::default() }, self.service.clone());
-        let (region, range) = (RegionId(context.region_id), (start, end));
-        let _permit = self.admit_write(WriteIntent::New)?;
-        let gap = Box::pin(service.prepare_range_delete(region, &range)).await?;
-        let work = async move |inner: &mut Request| inner.delete_txn_range(context, range, changes, options).await;
-        let result = self.detached(work).await;
-        let is_undetermined = matches!(&result, Err(CommandError::Region(error)) if error.is_undetermined());
-        if let Some(gap) = gap.filter(|_| !is_undetermined) {
-            Box::pin(gap.close(result.is_ok())).await;
-        }
-        self.tracker.record_write(&result?);
-        Ok(kv::DeleteRangeResponse::default())
-    }
+pub(crate) async fn kv_delete_range(
+    request: &mut Request,
+    message: kv::DeleteRangeRequest,
+) -> Outcome<kv::DeleteRangeResponse> {
+    let context = allow_on_full_disk(message.context.clone());
+    check_txn_range(request, &context, &message.start_key, &message.end_key)?;
+    check_length(request, &message.start_key)?;
+    check_length(request, &message.end_key)?;
+    let changes = command::delete_range(&message);
+    let Some(Modify::DeleteRange { start, end, .. }) = changes.first().cloned() else {
+        request.leader_snapshot(&context).await?;
+        return Ok(kv::DeleteRangeResponse::default());
+    };
+    let retry = unsafe_retry_policy(request, &context, request.shard(&context)?.ctx.config.tick);
+    let (options, service) =
+        (WriteOptions { deadline: request.deadline, retry, ..Default::default() }, request.service.clone());
+    let (region, range) = (RegionId(context.region_id), (start, end));
+    let _permit = request.admit_write(WriteIntent::New)?;
+    Box::pin(service.prepare_range_delete(region, &range)).await;
+    let work = async move |inner: &mut Request| delete_txn_range(inner, context, range, changes, options).await;
+    let result = detached(request, work).await;
+    request.tracker.record_write(&result?);
+    Ok(kv::DeleteRangeResponse::default())
+}
 
-    /// Deletes the range, unless it has raw keys.
-    async fn delete_txn_range(
-        &mut self,
-        context: Context,
-        range: (Bytes, Bytes),
-        changes: Vec<Modify>,
-        options: WriteOptions,
-    ) -> Outcome<WriteResponse> {
-        let service = self.service.clone();
-        let searched = match service.host.node.api {
-            ApiMode::V1 => Some(self.search_fenced(&context, Kind::Raw, &service.raw_fences, range.clone()).await?),
-            ApiMode::V1Ttl | ApiMode::V2 => None,
-        };
-        if let Some(key) = searched.as_ref().and_then(|searched| searched.found.as_ref()) {
-            return Err(CommandError::Request(format!(
-                "raw keys, such as {}, are stored among the keys of this range; delete its keys in transactions instead",
-                shard::hex(key)
-            )));
-        }
-        let term = searched.as_ref().map(|searched| searched.term);
-        Ok(delete(&service, context, range, changes, WriteOptions { term, ..options }).await?)
+/// Deletes the range, unless it has raw keys.
+async fn delete_txn_range(
+    request: &mut Request,
+    context: Context,
+    range: (Bytes, Bytes),
+    changes: Vec<Modify>,
+    options: WriteOptions,
+) -> Outcome<WriteResponse> {
+    let service = request.service.clone();
+    let searched = match service.host.node.api {
+        ApiMode::V1 => Some(search_fenced(request, &context, Kind::Raw, &service.raw_fences, range.clone()).await?),
+        ApiMode::V1Ttl | ApiMode::V2 => None,
+    };
+    if let Some(key) = searched.as_ref().and_then(|searched| searched.found.as_ref()) {
+        return Err(CommandError::Request(format!(
+            "raw keys, such as {}, are stored among the keys of this range; delete its keys in transactions instead",
+            shard::hex(key)
+        )));
     }
+    let term = searched.as_ref().map(|searched| searched.term);
+    Ok(delete(&service, context, range, changes, WriteOptions { term, ..options }).await?)
 }
 
 async fn delete(

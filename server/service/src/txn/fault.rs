@@ -8,52 +8,49 @@ use proto::kvrpcpb::{self as kv, Context};
 use crate::request::Request;
 use shard::InjectedBug;
 
-impl Request {
-    pub(super) fn has_bug(&self, context: &Context, bug: InjectedBug) -> bool {
-        self.injected_bug(context) == Some(bug)
-    }
+pub(super) fn has_bug(request: &Request, context: &Context, bug: InjectedBug) -> bool {
+    injected_bug(request, context) == Some(bug)
+}
 
-    /// Returns the bug that is injected into the region's shard, if any.
-    pub(super) fn injected_bug(&self, context: &Context) -> Option<InjectedBug> {
-        let shard = self.service.host.local(RegionId(context.region_id)).ok()?;
-        shard.ctx.config.testing.injected_bug
-    }
+/// Returns the bug that is injected into the region's shard, if any.
+pub(super) fn injected_bug(request: &Request, context: &Context) -> Option<InjectedBug> {
+    let shard = request.service.host.local(RegionId(context.region_id)).ok()?;
+    shard.ctx.config.testing.injected_bug
+}
 
-    /// Like `injected_bug`, for the optional context of a request.
-    pub(super) fn injected_bug_in(&self, context: &Option<Context>) -> Option<InjectedBug> {
-        self.injected_bug(context.as_ref()?)
-    }
+/// Like `injected_bug`, for the optional context of a request.
+pub(super) fn injected_bug_in(request: &Request, context: &Option<Context>) -> Option<InjectedBug> {
+    injected_bug(request, context.as_ref()?)
+}
 
-    pub(super) fn inject_into_prewrite(&self, message: &mut kv::PrewriteRequest) {
-        match self.injected_bug_in(&message.context) {
-            Some(InjectedBug::PrewriteSkipsConflictCheck) => message.skip_constraint_check = true,
-            Some(InjectedBug::PrewriteSkipsPessimisticLockCheck) => {
-                message.pessimistic_actions.fill(kv::prewrite_request::PessimisticAction::SkipPessimisticCheck as i32);
-            }
-            Some(InjectedBug::PrimaryOmitsSecondaries) => message.secondaries.clear(),
-            Some(InjectedBug::InsertSkipsExistenceCheck) => {
-                let inserts = message.mutations.iter_mut().filter(|mutation| mutation.op() == kv::Op::Insert);
-                inserts.for_each(|mutation| mutation.set_op(kv::Op::Put));
-            }
-            _ => {}
+pub(super) fn inject_into_prewrite(request: &Request, message: &mut kv::PrewriteRequest) {
+    match injected_bug_in(request, &message.context) {
+        Some(InjectedBug::PrewriteSkipsConflictCheck) => message.skip_constraint_check = true,
+        Some(InjectedBug::PrewriteSkipsPessimisticLockCheck) => {
+            message.pessimistic_actions.fill(kv::prewrite_request::PessimisticAction::SkipPessimisticCheck as i32);
         }
-    }
-
-    /// Drops the error about a start timestamp that another transaction has.
-    pub(super) fn inject_into_refusal(&self, region: RegionId, errors: &mut Vec<kv::KeyError>) {
-        let has_bug =
-            |shard: std::rc::Rc<shard::Shard>| shard.ctx.config.is_injected(InjectedBug::SharedStartTsAccepted);
-        errors.retain(|error| {
-            !(error.abort.starts_with("start_version") && self.service.host.local(region).is_ok_and(has_bug))
-        });
-    }
-
-    /// Turns the commits of a `ResolveLock` request into rollbacks.
-    pub(super) fn inject_into_resolve_lock(&self, message: &mut kv::ResolveLockRequest) {
-        if self.injected_bug_in(&message.context) == Some(InjectedBug::ResolveLockRollsBackCommitted) {
-            message.commit_version = 0;
-            message.txn_infos.iter_mut().for_each(|info| info.status = 0);
+        Some(InjectedBug::PrimaryOmitsSecondaries) => message.secondaries.clear(),
+        Some(InjectedBug::InsertSkipsExistenceCheck) => {
+            let inserts = message.mutations.iter_mut().filter(|mutation| mutation.op() == kv::Op::Insert);
+            inserts.for_each(|mutation| mutation.set_op(kv::Op::Put));
         }
+        _ => {}
+    }
+}
+
+/// Drops the error about a start timestamp that another transaction has.
+pub(super) fn inject_into_refusal(request: &Request, region: RegionId, errors: &mut Vec<kv::KeyError>) {
+    let has_bug = |shard: std::rc::Rc<shard::Shard>| shard.ctx.config.is_injected(InjectedBug::SharedStartTsAccepted);
+    errors.retain(|error| {
+        !(error.abort.starts_with("start_version") && request.service.host.local(region).is_ok_and(has_bug))
+    });
+}
+
+/// Turns the commits of a `ResolveLock` request into rollbacks.
+pub(super) fn inject_into_resolve_lock(request: &Request, message: &mut kv::ResolveLockRequest) {
+    if injected_bug_in(request, &message.context) == Some(InjectedBug::ResolveLockRollsBackCommitted) {
+        message.commit_version = 0;
+        message.txn_infos.iter_mut().for_each(|info| info.status = 0);
     }
 }
 

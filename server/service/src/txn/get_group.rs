@@ -17,6 +17,7 @@ use shard::{InjectedBug, KeyKind, RegionRead, Shard};
 
 use super::gc_horizon;
 use super::read::cache_committed;
+use super::{check_inside, check_txn, read_options};
 use crate::TikvService;
 use crate::request::{Request, region_view};
 use crate::types::arena::Arena;
@@ -69,7 +70,7 @@ impl TxnGetGroup {
         }
         let lease_end = lease_end(&shard, RegionId(context.region_id))?;
         let read = shard.read(&context, TimeStamp::MAX).ok()?;
-        let (options, view) = (request.read_options(&context, 0), region_view(&read, Tier::Cache));
+        let (options, view) = (read_options(&request, &context, 0), region_view(&read, Tier::Cache));
         let (encoded, credit) = (Vec::new(), INITIAL_CREDIT);
         Some(TxnGetGroup {
             request,
@@ -125,7 +126,7 @@ impl TxnGetGroup {
         let (key, ts) =
             parse(body).filter(|(_, ts)| !super::is_no_timestamp(ts.0) && (*ts < self.lease_end || ts.is_max()))?;
         let (concurrency, config) = (&self.request.service.concurrency, &self.shard.ctx.config);
-        self.request.check_txn(&self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
+        check_txn(&self.request, &self.context, [&key]).ok().filter(|()| concurrency.is_known_valid(ts))?;
         self.request.check_readable(&self.context, ts).ok()?;
         self.options.ts = ts;
         if !config.is_injected(InjectedBug::ReadSkipsMaxTsUpdate) {
@@ -136,7 +137,7 @@ impl TxnGetGroup {
         }
         self.encoded.clear();
         base::codec::encode_memcomparable(&key, &mut self.encoded);
-        self.request.check_inside(&self.read, [&self.encoded]).ok()?;
+        check_inside(&self.request, &self.read, [&self.encoded]).ok()?;
         Some(key)
     }
 

@@ -9,25 +9,25 @@
 //!
 //! Most pessimistic locks stay in the leader's memory and need no Raft entry.
 
-mod commands;
-mod coprocessor;
+pub(crate) mod commands;
+pub(crate) mod coprocessor;
 mod coprocessor_pool;
-mod delete_range;
+pub(crate) mod delete_range;
 mod fault;
 mod finish;
-mod flashback;
+pub(crate) mod flashback;
 mod full_disk;
 mod gc_horizon;
 mod get_group;
-mod index_lookup;
+pub(crate) mod index_lookup;
 mod late_commit;
 mod max_ts;
 mod outcomes;
-mod pessimistic_lock;
-mod pipelined_dml;
+pub(crate) mod pessimistic_lock;
+pub(crate) mod pipelined_dml;
 mod propose;
-mod read;
-mod replica_read;
+pub(crate) mod read;
+pub(crate) mod replica_read;
 mod resolve_hibernating;
 mod resolved_ts;
 mod response;
@@ -38,6 +38,9 @@ mod timestamps;
 pub(super) use get_group::TxnGetGroup;
 pub(super) use replica_read::request_read_index;
 
+use self::fault::has_bug;
+use self::replica_read::replica_snapshot;
+use self::stale_read::{admit_read, stale_snapshot};
 use base::RegionId;
 use bytes::Bytes;
 use mvcc::Modify;
@@ -61,130 +64,132 @@ impl From<TxnError> for CommandError {
     }
 }
 
-impl Request {
-    /// Checks the API version and the isolation level, for reads and for commands that take locks. Under API V2, also
-    /// checks the mode (first byte) of every key: `x` in a V2 request, and TiDB's `m` or `t` in a V1 request.
-    fn check_txn<'a>(&self, context: &Context, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
-        check_isolation(context)?;
-        let storage = self.storage_version();
-        let requested = kv::ApiVersion::try_from(context.api_version).ok();
-        let modes: &[u8] = match (self.service.host.node.api, requested) {
-            (ApiMode::V1, Some(kv::ApiVersion::V1)) => &[],
-            (ApiMode::V2, Some(kv::ApiVersion::V2)) => b"x",
-            (ApiMode::V2, Some(kv::ApiVersion::V1)) => b"mt",
-            _ => {
-                let requested = requested.map_or("unknown", |version| version.as_str_name());
-                return Err(CommandError::Request(format!(
-                    "ApiVersionNotMatched: storage_api_version: {storage}, req_api_version: {requested}"
-                )));
-            }
-        };
-        for key in keys {
-            if !modes.is_empty() && !key.first().is_some_and(|mode| modes.contains(mode)) {
-                let key = shard::hex(key);
-                return Err(CommandError::Request(format!(
-                    "InvalidKeyMode: command: txn, storage_api_version: {storage}, key: {key}"
-                )));
-            }
+/// Checks the API version and the isolation level, for reads and for commands that take locks. Under API V2, also
+/// checks the mode (first byte) of every key: `x` in a V2 request, and TiDB's `m` or `t` in a V1 request.
+fn check_txn<'a>(request: &Request, context: &Context, keys: impl IntoIterator<Item = &'a Bytes>) -> Outcome<()> {
+    check_isolation(context)?;
+    let storage = request.storage_version();
+    let requested = kv::ApiVersion::try_from(context.api_version).ok();
+    let modes: &[u8] = match (request.service.host.node.api, requested) {
+        (ApiMode::V1, Some(kv::ApiVersion::V1)) => &[],
+        (ApiMode::V2, Some(kv::ApiVersion::V2)) => b"x",
+        (ApiMode::V2, Some(kv::ApiVersion::V1)) => b"mt",
+        _ => {
+            let requested = requested.map_or("unknown", |version| version.as_str_name());
+            return Err(CommandError::Request(format!(
+                "ApiVersionNotMatched: storage_api_version: {storage}, req_api_version: {requested}"
+            )));
         }
-        Ok(())
-    }
-
-    /// Checks only the API version, for commands that finish or inspect a transaction. Under API V2 they accept keys of
-    /// any mode, because a GC worker without a keyspace resolves the locks of all keyspaces.
-    fn check_txn_api(&self, context: &Context) -> Outcome<()> {
-        self.check_txn(context, [])
-    }
-
-    /// Under API V2, checks that both bounds lie within one key mode.
-    fn check_txn_range(&self, context: &Context, start: &Bytes, end: &Bytes) -> Outcome<()> {
-        self.check_txn(context, [])?;
-        if self.service.host.node.api != ApiMode::V2 {
-            return Ok(());
-        }
-        let modes: &[u8] = if context.api_version == kv::ApiVersion::V2 as i32 { b"x" } else { b"mt" };
-        if modes.iter().any(|mode| base::keyspace::is_within_mode(*mode, start, end)) {
-            return Ok(());
-        }
-        let (start, end) = (shard::hex(start), shard::hex(end));
-        Err(CommandError::Request(format!("InvalidKeyRangeMode: command: txn, range: ({start}, {end})")))
-    }
-
-    /// Checks that the encoded keys lie within the region. A matching epoch normally implies this.
-    fn check_inside(&self, read: &RegionRead, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Outcome<()> {
-        for key in encoded {
-            let key = key.as_ref();
-            if !base::keys::contains(&read.region.start_key, &read.region.end_key, key) {
-                let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
-                return Err(RegionError::KeyNotInRegion { key, region }.into());
-            }
-            self.sample_key(read, || key);
-        }
-        Ok(())
-    }
-
-    fn check_length(&self, user_key: &Bytes) -> Outcome<()> {
-        self.check_key_size(base::codec::memcomparable_len(user_key.len()))
-    }
-
-    fn read_options(&self, context: &Context, ts: u64) -> ReadOptions {
-        let status_cache = self.service.txn_statuses.borrow().clone();
-        ReadOptions { status_cache, ..ReadOptions::from_context(context, self.read_ts(TimeStamp(ts)).0) }
-    }
-
-    /// Takes a snapshot for a read of `ranges`. Afterwards no async commit or 1PC gets a commit timestamp at or below
-    /// the read's. The caller must check the memory locks before its next await.
-    async fn snapshot_at(
-        &mut self,
-        context: &Context,
-        options: &ReadOptions,
-        ranges: impl FnOnce() -> Vec<kv::KeyRange>,
-    ) -> Outcome<RegionRead> {
-        self.wait_until_readable(context, options.ts).await?;
-        let read = self.any_snapshot_at(context, options, ranges).await?;
-        // A rewind may have begun meanwhile.
-        self.check_readable(context, options.ts).map(|()| read)
-    }
-
-    /// Like [`snapshot_at`](Self::snapshot_at), also for a timestamp at which a standby lacks data.
-    async fn any_snapshot_at(
-        &mut self,
-        context: &Context,
-        options: &ReadOptions,
-        ranges: impl FnOnce() -> Vec<kv::KeyRange>,
-    ) -> Outcome<RegionRead> {
-        let service = self.service.clone();
-        self.admit_read(context, options.ts).await?;
-        let follower_read = match (context.stale_read, context.replica_read) {
-            (true, _) => self.stale_snapshot(context, options, ranges).await?,
-            (false, true) => self.replica_snapshot(context, options, ranges()).await?,
-            (false, false) => None,
-        };
-        if let Some(read) = follower_read {
-            return Ok(read);
-        }
-        let read = self.leader_snapshot_at(context, options.ts).await?.1;
-        if !self.has_bug(context, InjectedBug::ReadSkipsMaxTsUpdate) {
-            service.concurrency.update_max_ts(options.ts);
-        }
-        Ok(read)
-    }
-
-    /// Records how many entries a read visited for its `found` results. Many entries per result indicate old versions,
-    /// and GC starts with the regions that have the most.
-    fn record_visited(&self, context: &Context, entries_visited: u64, found: u64) {
-        if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
-            shard::gc::record_scan(&shard, RegionId(context.region_id), entries_visited, found);
+    };
+    for key in keys {
+        if !modes.is_empty() && !key.first().is_some_and(|mode| modes.contains(mode)) {
+            let key = shard::hex(key);
+            return Err(CommandError::Request(format!(
+                "InvalidKeyMode: command: txn, storage_api_version: {storage}, key: {key}"
+            )));
         }
     }
+    Ok(())
+}
 
-    fn record_keys_read(&mut self, context: &Context, keys: u64, bytes: u64) {
-        self.tracker.keys += keys;
-        self.tracker.bytes += bytes;
-        self.account.charge_read(keys, bytes);
-        if let Ok(shard) = self.service.host.local(RegionId(context.region_id)) {
-            shard.record_read(RegionId(context.region_id), keys, bytes);
+/// Checks only the API version, for commands that finish or inspect a transaction. Under API V2 they accept keys of
+/// any mode, because a GC worker without a keyspace resolves the locks of all keyspaces.
+fn check_txn_api(request: &Request, context: &Context) -> Outcome<()> {
+    check_txn(request, context, [])
+}
+
+/// Under API V2, checks that both bounds lie within one key mode.
+fn check_txn_range(request: &Request, context: &Context, start: &Bytes, end: &Bytes) -> Outcome<()> {
+    check_txn(request, context, [])?;
+    if request.service.host.node.api != ApiMode::V2 {
+        return Ok(());
+    }
+    let modes: &[u8] = if context.api_version == kv::ApiVersion::V2 as i32 { b"x" } else { b"mt" };
+    if modes.iter().any(|mode| base::keyspace::is_within_mode(*mode, start, end)) {
+        return Ok(());
+    }
+    let (start, end) = (shard::hex(start), shard::hex(end));
+    Err(CommandError::Request(format!("InvalidKeyRangeMode: command: txn, range: ({start}, {end})")))
+}
+
+/// Checks that the encoded keys lie within the region. A matching epoch normally implies this.
+fn check_inside(
+    request: &Request,
+    read: &RegionRead,
+    encoded: impl IntoIterator<Item = impl AsRef<[u8]>>,
+) -> Outcome<()> {
+    for key in encoded {
+        let key = key.as_ref();
+        if !base::keys::contains(&read.region.start_key, &read.region.end_key, key) {
+            let (key, region) = (key.to_vec(), Box::new((*read.region).clone()));
+            return Err(RegionError::KeyNotInRegion { key, region }.into());
         }
+        request.sample_key(read, || key);
+    }
+    Ok(())
+}
+
+fn check_length(request: &Request, user_key: &Bytes) -> Outcome<()> {
+    request.check_key_size(base::codec::memcomparable_len(user_key.len()))
+}
+
+fn read_options(request: &Request, context: &Context, ts: u64) -> ReadOptions {
+    let status_cache = request.service.txn_statuses.borrow().clone();
+    ReadOptions { status_cache, ..ReadOptions::from_context(context, request.read_ts(TimeStamp(ts)).0) }
+}
+
+/// Takes a snapshot for a read of `ranges`. Afterwards no async commit or 1PC gets a commit timestamp at or below
+/// the read's. The caller must check the memory locks before its next await.
+async fn snapshot_at(
+    request: &mut Request,
+    context: &Context,
+    options: &ReadOptions,
+    ranges: impl FnOnce() -> Vec<kv::KeyRange>,
+) -> Outcome<RegionRead> {
+    request.wait_until_readable(context, options.ts).await?;
+    let read = any_snapshot_at(request, context, options, ranges).await?;
+    // A rewind may have begun meanwhile.
+    request.check_readable(context, options.ts).map(|()| read)
+}
+
+/// Like [`snapshot_at`], also for a timestamp at which a standby lacks data.
+async fn any_snapshot_at(
+    request: &mut Request,
+    context: &Context,
+    options: &ReadOptions,
+    ranges: impl FnOnce() -> Vec<kv::KeyRange>,
+) -> Outcome<RegionRead> {
+    let service = request.service.clone();
+    admit_read(request, context, options.ts).await?;
+    let follower_read = match (context.stale_read, context.replica_read) {
+        (true, _) => stale_snapshot(request, context, options, ranges).await?,
+        (false, true) => replica_snapshot(request, context, options, ranges()).await?,
+        (false, false) => None,
+    };
+    if let Some(read) = follower_read {
+        return Ok(read);
+    }
+    let read = request.leader_snapshot_at(context, options.ts).await?.1;
+    if !has_bug(request, context, InjectedBug::ReadSkipsMaxTsUpdate) {
+        service.concurrency.update_max_ts(options.ts);
+    }
+    Ok(read)
+}
+
+/// Records how many entries a read visited for its `found` results. Many entries per result indicate old versions,
+/// and GC starts with the regions that have the most.
+fn record_visited(request: &Request, context: &Context, entries_visited: u64, found: u64) {
+    if let Ok(shard) = request.service.host.local(RegionId(context.region_id)) {
+        shard::gc::record_scan(&shard, RegionId(context.region_id), entries_visited, found);
+    }
+}
+
+fn record_keys_read(request: &mut Request, context: &Context, keys: u64, bytes: u64) {
+    request.tracker.keys += keys;
+    request.tracker.bytes += bytes;
+    request.account.charge_read(keys, bytes);
+    if let Ok(shard) = request.service.host.local(RegionId(context.region_id)) {
+        shard.record_read(RegionId(context.region_id), keys, bytes);
     }
 }
 

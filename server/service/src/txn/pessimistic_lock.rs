@@ -11,91 +11,90 @@ use mvcc::txn::{Conflict, HolderChange, Reader, TimeStamp, TxnError, Wait, WakeU
 use proto::kvrpcpb as kv;
 use proto::kvrpcpb::write_conflict::Reason;
 
+use super::scheduler::schedule;
 use super::scheduler::{Job, Queued, RunResult, WaitOptions, holders};
 use crate::request::Request;
 use crate::state::waiter_manager::Edges;
 use crate::types::response::{CommandError, Outcome};
 use engine::RegionView;
 
-impl Request {
-    /// Acquires pessimistic locks. If another transaction holds one, waits until its release, a timeout or a deadlock.
-    pub(crate) async fn kv_pessimistic_lock(
-        &mut self,
-        message: kv::PessimisticLockRequest,
-    ) -> Outcome<kv::PessimisticLockResponse> {
-        let allows_conflict = message.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock;
-        let message = Arc::new(PoolDrop::new(self.are_many(message.mutations.len()), message));
-        match self.lock_or_wait(&message, allows_conflict).await {
-            Err(CommandError::Key(error)) if allows_conflict => {
-                let mut failed = kv::PessimisticLockKeyResult::default();
-                failed.set_type(kv::PessimisticLockKeyResultType::LockResultFailed);
-                Ok(kv::PessimisticLockResponse { errors: vec![*error], results: vec![failed], ..Default::default() })
-            }
-            outcome => outcome,
+/// Acquires pessimistic locks. If another transaction holds one, waits until its release, a timeout or a deadlock.
+pub(crate) async fn kv_pessimistic_lock(
+    request: &mut Request,
+    message: kv::PessimisticLockRequest,
+) -> Outcome<kv::PessimisticLockResponse> {
+    let allows_conflict = message.wake_up_mode() == kv::PessimisticLockWakeUpMode::WakeUpModeForceLock;
+    let message = Arc::new(PoolDrop::new(request.are_many(message.mutations.len()), message));
+    match lock_or_wait(request, &message, allows_conflict).await {
+        Err(CommandError::Key(error)) if allows_conflict => {
+            let mut failed = kv::PessimisticLockKeyResult::default();
+            failed.set_type(kv::PessimisticLockKeyResultType::LockResultFailed);
+            Ok(kv::PessimisticLockResponse { errors: vec![*error], results: vec![failed], ..Default::default() })
         }
+        outcome => outcome,
     }
+}
 
-    async fn lock_or_wait(
-        &mut self,
-        message: &Arc<PoolDrop<kv::PessimisticLockRequest>>,
-        allows_conflict: bool,
-    ) -> Outcome<kv::PessimisticLockResponse> {
-        super::check_is_set("start_version", message.start_version)?;
-        super::check_primary(&message.primary_lock)?;
-        let context = message.context.clone().unwrap_or_default();
-        let start_ts = TimeStamp(message.start_version);
-        // Without the shard, the request fails before it can wait.
-        let shard = self.service.host.local(RegionId(context.region_id));
-        let wait_max = shard.map_or(Duration::ZERO, |shard| shard.ctx.settings().pessimistic.wait_max);
-        let until = wait_until(message.wait_timeout, wait_max, self.deadline);
-        // The handle of the last wait lives until the next attempt has ended.
-        let mut turn = None;
-        loop {
-            let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
-            let job = Job {
-                raises_max_ts_to: command::pessimistic_lock_read_ts(message),
-                stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
-                wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
-                // A pipelined lock may be lost. A prewrite can make up for a lost exclusive lock, but not for a shared
-                // one.
-                is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
-                // A lock does not tell whether its transaction deletes or adds data, so the prewrite decides.
-                ..Job::allowed_on_full_disk(message.context.clone(), keys).with_locking_txn(message.start_version)
-            };
-            let request = message.clone();
-            let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &request);
-            let Queued { info, handle, status } = match self.schedule(job, work).await? {
-                RunResult::Done(done) => return Ok(done.response),
-                RunResult::Waiting(queued) => queued,
-            };
-            let handle = turn.insert(handle);
-            let wait =
-                |holder| Wait { txn: start_ts, holder, key: info.key.clone(), tag: context.resource_group_tag.clone() };
-            let edges = Edges::report(&self.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
-            let (shard, region) = (self.shard(&context)?, RegionId(context.region_id));
-            let mut region_changed = pin!(shard.wait_for_status_change(region, status).fuse());
-            let since = executor::now();
-            let woken = futures_util::select_biased! {
-                woken = handle.wait(edges).fuse() => woken,
-                // The retry detects what happened to the region.
-                () = region_changed => Ok(WakeUp::Retry),
-            };
-            handle.leave_queue();
-            self.record_lock_wait(&info, holders(&info).first().map_or(0, |holder| holder.0), since);
-            match woken? {
-                WakeUp::Retry | WakeUp::HeldBy(_) => {}
-                WakeUp::TimedOut(change) => return Err(TxnError::KeyIsLocked(blocking_lock(info, change)).into()),
-                WakeUp::Released { start_ts: conflict_ts, commit_ts } => {
-                    return Err(TxnError::WriteConflict(Box::new(Conflict {
-                        start_ts,
-                        conflict_ts,
-                        conflict_commit_ts: commit_ts,
-                        key: info.key.clone(),
-                        primary: message.primary_lock.clone(),
-                        reason: Reason::PessimisticRetry,
-                    }))
-                    .into());
-                }
+async fn lock_or_wait(
+    request: &mut Request,
+    message: &Arc<PoolDrop<kv::PessimisticLockRequest>>,
+    allows_conflict: bool,
+) -> Outcome<kv::PessimisticLockResponse> {
+    super::check_is_set("start_version", message.start_version)?;
+    super::check_primary(&message.primary_lock)?;
+    let context = message.context.clone().unwrap_or_default();
+    let start_ts = TimeStamp(message.start_version);
+    // Without the shard, the request fails before it can wait.
+    let shard = request.service.host.local(RegionId(context.region_id));
+    let wait_max = shard.map_or(Duration::ZERO, |shard| shard.ctx.settings().pessimistic.wait_max);
+    let until = wait_until(message.wait_timeout, wait_max, request.deadline);
+    // The handle of the last wait lives until the next attempt has ended.
+    let mut turn = None;
+    loop {
+        let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
+        let job = Job {
+            raises_max_ts_to: command::pessimistic_lock_read_ts(message),
+            stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
+            wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
+            // A pipelined lock may be lost. A prewrite can make up for a lost exclusive lock, but not for a shared
+            // one.
+            is_pipelined: message.mutations.iter().all(|mutation| mutation.op() != kv::Op::SharedPessimisticLock),
+            // A lock does not tell whether its transaction deletes or adds data, so the prewrite decides.
+            ..Job::allowed_on_full_disk(message.context.clone(), keys).with_locking_txn(message.start_version)
+        };
+        let attempt = message.clone();
+        let work = move |reader: &Reader<'_, RegionView>| command::pessimistic_lock(reader, &attempt);
+        let Queued { info, handle, status } = match schedule(request, job, work).await? {
+            RunResult::Done(done) => return Ok(done.response),
+            RunResult::Waiting(queued) => queued,
+        };
+        let handle = turn.insert(handle);
+        let wait =
+            |holder| Wait { txn: start_ts, holder, key: info.key.clone(), tag: context.resource_group_tag.clone() };
+        let edges = Edges::report(&request.service.host, holders(&info).into_iter().map(wait), message.is_first_lock);
+        let (shard, region) = (request.shard(&context)?, RegionId(context.region_id));
+        let mut region_changed = pin!(shard.wait_for_status_change(region, status).fuse());
+        let since = executor::now();
+        let woken = futures_util::select_biased! {
+            woken = handle.wait(edges).fuse() => woken,
+            // The retry detects what happened to the region.
+            () = region_changed => Ok(WakeUp::Retry),
+        };
+        handle.leave_queue();
+        request.record_lock_wait(&info, holders(&info).first().map_or(0, |holder| holder.0), since);
+        match woken? {
+            WakeUp::Retry | WakeUp::HeldBy(_) => {}
+            WakeUp::TimedOut(change) => return Err(TxnError::KeyIsLocked(blocking_lock(info, change)).into()),
+            WakeUp::Released { start_ts: conflict_ts, commit_ts } => {
+                return Err(TxnError::WriteConflict(Box::new(Conflict {
+                    start_ts,
+                    conflict_ts,
+                    conflict_commit_ts: commit_ts,
+                    key: info.key.clone(),
+                    primary: message.primary_lock.clone(),
+                    reason: Reason::PessimisticRetry,
+                }))
+                .into());
             }
         }
     }

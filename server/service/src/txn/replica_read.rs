@@ -20,6 +20,8 @@ use proto::metapb;
 use proto::rpc::{CallContext, Status};
 use proto::tikvpb::TikvClient;
 
+use super::fault::has_bug;
+use super::stale_read::admit_read;
 use crate::request::Request;
 use crate::state::pd_clock::SHORT_PD_TIMEOUT;
 use crate::types::response::{CommandError, Outcome};
@@ -37,67 +39,65 @@ pub(super) fn ranges_to_check(ranges: impl ExactSizeIterator<Item = kv::KeyRange
     if ranges.len() > RANGES_MAX { vec![kv::KeyRange::default()] } else { ranges.collect() }
 }
 
-impl Request {
-    /// Takes a snapshot for a replica read of `ranges`. Returns `None` if this peer is the leader.
-    pub(super) async fn replica_snapshot(
-        &mut self,
-        context: &Context,
-        options: &ReadOptions,
-        ranges: Vec<kv::KeyRange>,
-    ) -> Outcome<Option<RegionRead>> {
-        let shard = self.shard(context)?;
-        let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
-        let is_injected = |fault| shard.ctx.config.is_injected(fault);
-        let skips_read_index =
-            is_injected(InjectedBug::ReplicaReadWithoutReadIndex) || is_injected(InjectedBug::TxnReadWithoutReadIndex);
-        let index =
-            if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
-        Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))
-    }
+/// Takes a snapshot for a replica read of `ranges`. Returns `None` if this peer is the leader.
+pub(super) async fn replica_snapshot(
+    request: &mut Request,
+    context: &Context,
+    options: &ReadOptions,
+    ranges: Vec<kv::KeyRange>,
+) -> Outcome<Option<RegionRead>> {
+    let shard = request.shard(context)?;
+    let Some(leader) = shard::read::remote_leader(&shard, context)? else { return Ok(None) };
+    let is_injected = |fault| shard.ctx.config.is_injected(fault);
+    let skips_read_index =
+        is_injected(InjectedBug::ReplicaReadWithoutReadIndex) || is_injected(InjectedBug::TxnReadWithoutReadIndex);
+    let index =
+        if skips_read_index { 0 } else { request_read_index(&shard, leader, context, options.ts, ranges).await? };
+    Ok(Some(shard::read::read_applied(&shard, context, index, options.ts).await?))
+}
 
-    /// Serves `ReadIndex`: returns the index that a replica must apply before it reads, or a blocking memory lock.
-    pub(crate) async fn read_index(&mut self, message: kv::ReadIndexRequest) -> Outcome<kv::ReadIndexResponse> {
-        let context = message.context.unwrap_or_default();
-        super::check_isolation(&context)?;
-        // For backups. Other readers check their own node's role.
-        if !TimeStamp(message.start_ts).is_max() {
-            self.wait_until_readable(&context, TimeStamp(message.start_ts)).await?;
-        }
-        let options = ReadOptions::from_context(&context, message.start_ts);
-        let service = self.service.clone();
-        self.admit_read(&context, options.ts).await?;
-        if context.request_source == proto::command::DIRECT_SOURCE {
-            let reached = service.concurrency.clock.confirm(&service.host, options.ts, SHORT_PD_TIMEOUT).await;
-            service.late_commits.record_copy(reached.unwrap_or_default().min(options.ts));
-        }
-        // A backup must lack the keys of every range delete below its timestamp.
-        let is_read = |start: &[u8], end: &[u8]| {
-            let mut ranges = message.ranges.iter().map(|range| clip_to_region(&Default::default(), range));
-            ranges.any(|(lower, upper)| base::keys::overlaps(start, end, &lower, &upper))
-        };
-        service.fences.wait_for(is_read).await?;
-        let (_, read) = self.leader_snapshot_at(&context, options.ts).await?;
-        if !self.has_bug(&context, InjectedBug::ReadSkipsMaxTsUpdate) {
-            service.concurrency.update_max_ts(options.ts);
-        }
-        let (ranges, region) = (message.ranges, read.region.clone());
-        let count = ranges.len();
-        let check = move |locks: &MemoryLocks| {
-            let mut clipped = ranges.iter().map(|range| clip_to_region(&region, range));
-            clipped.try_for_each(|(start, end)| locks.check_range(&start, &end, &options))
-        };
-        let checked = if self.are_many(count) {
-            // The copy has the locks as of the read index.
-            let locks = service.concurrency.with_locks(MemoryLocks::clone);
-            self.for_keys(count, move || check(&locks)).await
-        } else {
-            service.concurrency.with_locks(check)
-        };
-        match checked {
-            Ok(()) => Ok(kv::ReadIndexResponse { read_index: read.applied_index, ..Default::default() }),
-            Err(TxnError::KeyIsLocked(info)) => Ok(kv::ReadIndexResponse { locked: Some(*info), ..Default::default() }),
-            Err(error) => Err(error.into()),
-        }
+/// Serves `ReadIndex`: returns the index that a replica must apply before it reads, or a blocking memory lock.
+pub(crate) async fn read_index(request: &mut Request, message: kv::ReadIndexRequest) -> Outcome<kv::ReadIndexResponse> {
+    let context = message.context.unwrap_or_default();
+    super::check_isolation(&context)?;
+    // For backups. Other readers check their own node's role.
+    if !TimeStamp(message.start_ts).is_max() {
+        request.wait_until_readable(&context, TimeStamp(message.start_ts)).await?;
+    }
+    let options = ReadOptions::from_context(&context, message.start_ts);
+    let service = request.service.clone();
+    admit_read(request, &context, options.ts).await?;
+    if context.request_source == proto::command::DIRECT_SOURCE {
+        let reached = service.concurrency.clock.confirm(&service.host, options.ts, SHORT_PD_TIMEOUT).await;
+        service.late_commits.record_copy(reached.unwrap_or_default().min(options.ts));
+    }
+    // A backup must lack the keys of every range delete below its timestamp.
+    let is_read = |start: &[u8], end: &[u8]| {
+        let mut ranges = message.ranges.iter().map(|range| clip_to_region(&Default::default(), range));
+        ranges.any(|(lower, upper)| base::keys::overlaps(start, end, &lower, &upper))
+    };
+    service.fences.wait_for(is_read).await?;
+    let (_, read) = request.leader_snapshot_at(&context, options.ts).await?;
+    if !has_bug(request, &context, InjectedBug::ReadSkipsMaxTsUpdate) {
+        service.concurrency.update_max_ts(options.ts);
+    }
+    let (ranges, region) = (message.ranges, read.region.clone());
+    let count = ranges.len();
+    let check = move |locks: &MemoryLocks| {
+        let mut clipped = ranges.iter().map(|range| clip_to_region(&region, range));
+        clipped.try_for_each(|(start, end)| locks.check_range(&start, &end, &options))
+    };
+    let checked = if request.are_many(count) {
+        // The copy has the locks as of the read index.
+        let locks = service.concurrency.with_locks(MemoryLocks::clone);
+        request.for_keys(count, move || check(&locks)).await
+    } else {
+        service.concurrency.with_locks(check)
+    };
+    match checked {
+        Ok(()) => Ok(kv::ReadIndexResponse { read_index: read.applied_index, ..Default::default() }),
+        Err(TxnError::KeyIsLocked(info)) => Ok(kv::ReadIndexResponse { locked: Some(*info), ..Default::default() }),
+        Err(error) => Err(error.into()),
     }
 }
 

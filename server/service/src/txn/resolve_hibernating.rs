@@ -19,6 +19,7 @@ use mvcc::txn::TimeStamp;
 use proto::kvrpcpb as kv;
 
 use super::resolved_ts::check_leader;
+use super::resolved_ts::scan_locks;
 use crate::TikvService;
 use crate::request::Request;
 use crate::types::tracker::Tracker;
@@ -66,7 +67,7 @@ impl TikvService {
     async fn find_oldest_lock(self: &Rc<Self>, shard: &Shard, region: RegionId) -> Option<ScannedLock> {
         let read = shard.read(&shard.context_of(region)?.0, TimeStamp::MAX).ok()?;
         let start_ts =
-            Request::new(self.clone(), None, Tracker::default()).scan_locks(&read, TimeStamp::MAX).await.ok()?;
+            scan_locks(&mut Request::new(self.clone(), None, Tracker::default()), &read, TimeStamp::MAX).await.ok()?;
         if start_ts.is_max() {
             set_lock_free(shard, region, read.applied_index);
             return None;

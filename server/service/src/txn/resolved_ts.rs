@@ -102,8 +102,9 @@ impl TikvService {
         fresh: TimeStamp,
     ) -> Option<(kv::LeaderInfo, Vec<StoreId>)> {
         let (context, version) = shard.context_of(region)?;
-        let (read, ts) =
-            Request::new(self.clone(), None, Tracker::default()).oldest_lock(shard, &context, fresh).await.ok()?;
+        let (read, ts) = oldest_lock(&mut Request::new(self.clone(), None, Tracker::default()), shard, &context, fresh)
+            .await
+            .ok()?;
         shard::read::set_resolved_ts(shard, region, version, read.applied_index, ts).await.ok()?;
         let applied_index =
             if shard.ctx.config.is_injected(InjectedBug::SafeTsIgnoresAppliedIndex) { 0 } else { read.applied_index };
@@ -119,28 +120,26 @@ impl TikvService {
     }
 }
 
-impl Request {
-    /// Returns a leader snapshot, and the minimum of `ts` and the `start_ts` of all prewrite locks and memory locks.
-    async fn oldest_lock(
-        &mut self,
-        shard: &Shard,
-        context: &Context,
-        ts: TimeStamp,
-    ) -> Outcome<(RegionRead, TimeStamp)> {
-        shard::read::confirm_leadership(shard, RegionId(context.region_id)).await?;
-        let read = shard.read(context, ts)?;
-        self.service.concurrency.update_max_ts(ts);
-        let (start, end) = (&read.region.start_key, &read.region.end_key);
-        let start_ts = self.service.concurrency.min_lock_ts(start, end).map_or(ts, |oldest| oldest.min(ts));
-        let oldest = self.scan_locks(&read, start_ts).await?;
-        Ok((read, oldest))
-    }
+/// Returns a leader snapshot, and the minimum of `ts` and the `start_ts` of all prewrite locks and memory locks.
+async fn oldest_lock(
+    request: &mut Request,
+    shard: &Shard,
+    context: &Context,
+    ts: TimeStamp,
+) -> Outcome<(RegionRead, TimeStamp)> {
+    shard::read::confirm_leadership(shard, RegionId(context.region_id)).await?;
+    let read = shard.read(context, ts)?;
+    request.service.concurrency.update_max_ts(ts);
+    let (start, end) = (&read.region.start_key, &read.region.end_key);
+    let start_ts = request.service.concurrency.min_lock_ts(start, end).map_or(ts, |oldest| oldest.min(ts));
+    let oldest = scan_locks(request, &read, start_ts).await?;
+    Ok((read, oldest))
+}
 
-    /// Returns the minimum of `start_ts` and that of all prewrite locks in `read`.
-    pub(super) async fn scan_locks(&mut self, read: &RegionRead, start_ts: TimeStamp) -> Outcome<TimeStamp> {
-        let scan = LockScan::new(LockFilter::UpTo(start_ts), b"", b"", &read.region.start_key, &read.region.end_key, 0);
-        Ok(self.run_scan(read, OldestLock { scan, start_ts }, 0).await?.start_ts)
-    }
+/// Returns the minimum of `start_ts` and that of all prewrite locks in `read`.
+pub(super) async fn scan_locks(request: &mut Request, read: &RegionRead, start_ts: TimeStamp) -> Outcome<TimeStamp> {
+    let scan = LockScan::new(LockFilter::UpTo(start_ts), b"", b"", &read.region.start_key, &read.region.end_key, 0);
+    Ok(request.run_scan(read, OldestLock { scan, start_ts }, 0).await?.start_ts)
 }
 
 /// Sends `request` to `store`. Returns the regions whose peers there follow the given leaders; none after a failure.

@@ -21,6 +21,7 @@ use executor::Class;
 use mvcc::txn::{ReadOptions, TimeStamp};
 use proto::kvrpcpb::{self as kv, Context};
 
+use super::fault::has_bug;
 use super::replica_read::request_read_index;
 use crate::TikvService;
 use crate::request::Request;
@@ -45,54 +46,52 @@ struct LeaderReadState {
     ts: TimeStamp,
 }
 
-impl Request {
-    /// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader. A stale read fails with
-    /// `DataIsNotReady` if PD has not allocated `ts` yet, or if PD is unreachable and cannot confirm that it has.
-    pub(super) async fn admit_read(&mut self, context: &Context, ts: TimeStamp) -> Outcome<()> {
-        let service = self.service.clone();
-        let (concurrency, host) = (&service.concurrency, &service.host);
-        if !context.stale_read || self.has_bug(context, InjectedBug::StaleReadRaisesMaxTs) {
-            return Ok(concurrency.validate_ts(host, ts).await?);
-        }
-        let (shard, region) = (self.shard(context)?, RegionId(context.region_id));
-        if ts.is_max() || ts <= safe_ts(&shard, region) {
-            return Ok(());
-        }
-        let is_leader = remote_leader(&shard, context)?.is_none();
-        let raises_nothing = is_leader && ts <= concurrency.max_ts();
-        if raises_nothing
-            || concurrency.clock.confirm(host, ts, SHORT_PD_TIMEOUT).await.is_ok_and(|allocated| ts <= allocated)
-        {
-            return Ok(());
-        }
-        let peer = context.peer.map_or(0, |peer| peer.id).into();
-        Err(RegionError::DataIsNotReady { region, peer }.into())
+/// Checks that a read at `ts` may raise `max_ts`, on this core or at the leader. A stale read fails with
+/// `DataIsNotReady` if PD has not allocated `ts` yet, or if PD is unreachable and cannot confirm that it has.
+pub(super) async fn admit_read(request: &mut Request, context: &Context, ts: TimeStamp) -> Outcome<()> {
+    let service = request.service.clone();
+    let (concurrency, host) = (&service.concurrency, &service.host);
+    if !context.stale_read || has_bug(request, context, InjectedBug::StaleReadRaisesMaxTs) {
+        return Ok(concurrency.validate_ts(host, ts).await?);
     }
+    let (shard, region) = (request.shard(context)?, RegionId(context.region_id));
+    if ts.is_max() || ts <= safe_ts(&shard, region) {
+        return Ok(());
+    }
+    let is_leader = remote_leader(&shard, context)?.is_none();
+    let raises_nothing = is_leader && ts <= concurrency.max_ts();
+    if raises_nothing
+        || concurrency.clock.confirm(host, ts, SHORT_PD_TIMEOUT).await.is_ok_and(|allocated| ts <= allocated)
+    {
+        return Ok(());
+    }
+    let peer = context.peer.map_or(0, |peer| peer.id).into();
+    Err(RegionError::DataIsNotReady { region, peer }.into())
+}
 
-    /// Takes a snapshot for a stale read of `ranges`. Returns `None` at the leader, which serves it as a normal read.
-    pub(super) async fn stale_snapshot(
-        &mut self,
-        context: &Context,
-        options: &ReadOptions,
-        ranges: impl FnOnce() -> Vec<kv::KeyRange>,
-    ) -> Outcome<Option<RegionRead>> {
-        let shard = self.shard(context)?;
-        let region = RegionId(context.region_id);
-        let leader = remote_leader(&shard, context);
-        if matches!(leader, Ok(None)) {
-            return Ok(None);
-        }
-        if !options.ts.is_max() {
-            mark_active(&self.service, region);
-        }
-        let safe_ts = safe_ts(&shard, region);
-        if safe_ts >= options.ts && self.service.host.node.resources.mirror.is_final(safe_ts) {
-            return Ok(Some(read_applied(&shard, context, 0, options.ts).await?));
-        }
-        let Some(leader) = leader? else { return Ok(None) };
-        let index = request_read_index(&shard, leader, context, options.ts, ranges()).await?;
-        Ok(Some(read_applied(&shard, context, index, options.ts).await?))
+/// Takes a snapshot for a stale read of `ranges`. Returns `None` at the leader, which serves it as a normal read.
+pub(super) async fn stale_snapshot(
+    request: &mut Request,
+    context: &Context,
+    options: &ReadOptions,
+    ranges: impl FnOnce() -> Vec<kv::KeyRange>,
+) -> Outcome<Option<RegionRead>> {
+    let shard = request.shard(context)?;
+    let region = RegionId(context.region_id);
+    let leader = remote_leader(&shard, context);
+    if matches!(leader, Ok(None)) {
+        return Ok(None);
     }
+    if !options.ts.is_max() {
+        mark_active(&request.service, region);
+    }
+    let safe_ts = safe_ts(&shard, region);
+    if safe_ts >= options.ts && request.service.host.node.resources.mirror.is_final(safe_ts) {
+        return Ok(Some(read_applied(&shard, context, 0, options.ts).await?));
+    }
+    let Some(leader) = leader? else { return Ok(None) };
+    let index = request_read_index(&shard, leader, context, options.ts, ranges()).await?;
+    Ok(Some(read_applied(&shard, context, index, options.ts).await?))
 }
 
 impl TikvService {

@@ -17,6 +17,7 @@ use super::RequestGroup;
 use crate::TikvService;
 use crate::dispatch::burst::Burst;
 use crate::raw::read::cache_row;
+use crate::raw::{check_keys, check_raw_keys, check_raw_request};
 use crate::request::{Request, region_view};
 use crate::shared::Usage;
 use crate::state::meter::Marks;
@@ -131,7 +132,7 @@ impl SharedRead {
         let context = Context::decode(context.clone()).ok().filter(|_| service.host.node.resources.mirror.is_open())?;
         let request =
             Request::new(service.clone(), None, Tracker { arrived, started: executor::now(), ..Tracker::default() });
-        let reader = request.check_raw_request(&context, "", []).ok()?;
+        let reader = check_raw_request(&request, &context, "", []).ok()?;
         let shard = request.shard(&context).ok()?;
         if context.replica_read || context.stale_read || lacks_lease(&shard, RegionId(context.region_id)) {
             return None;
@@ -143,8 +144,8 @@ impl SharedRead {
 
     fn get(&mut self, body: &Bytes, burst: &Burst) -> Option<Bytes> {
         let key = key_of(body)?;
-        self.request.check_raw_keys(&self.context, "", [&key]).ok()?;
-        self.request.check_keys(&self.read, [&key]).ok()?;
+        check_raw_keys(&self.request, &self.context, "", [&key]).ok()?;
+        check_keys(&self.request, &self.read, [&key]).ok()?;
         self.get_from_row_cache(&key, burst).or_else(|| self.get_from_block_cache(&key, burst))
     }
 

@@ -13,7 +13,10 @@ use proto::shallow::wire::Fields;
 
 use super::RequestGroup;
 use crate::TikvService;
+use crate::raw::check_raw_request;
+use crate::raw::order::take_stamp;
 use crate::raw::write::put_change;
+use crate::raw::write::{check_raw_write, expiry_from_ttl, write_with};
 use crate::request::Request;
 use crate::shared::Usage;
 use crate::state::meter::{Marks, Timer};
@@ -72,7 +75,7 @@ impl TikvService {
         let mut request = Request::new(self.clone(), None, tracker);
         let mut cpu_nanos = 0;
         let written = {
-            let mut write = pin!(request.put_all(&context, &decoded));
+            let mut write = pin!(put_all(&mut request, &context, &decoded));
             poll_fn(|cx| {
                 let (timer, poll) = (self.meter.start_timer(), write.as_mut().poll(cx));
                 cpu_nanos += timer.map_or(0, Timer::stop);
@@ -103,18 +106,16 @@ impl TikvService {
     }
 }
 
-impl Request {
-    async fn put_all(&mut self, context: &Context, puts: &[Put<'_>]) -> Outcome<()> {
-        let reader = self.check_raw_request(context, "", [])?;
-        let stamp = self.stamp(context, reader).await?.without_turn();
-        let mut changes = Vec::with_capacity(puts.len());
-        for put in puts {
-            let reader = self.check_raw_write(context, put.cf, [&put.key])?;
-            changes.push(put_change(reader, &put.key, &put.value, self.expiry_from_ttl(reader, put.ttl)?, stamp.ts));
-        }
-        let options = shard::WriteOptions { grouped: (puts.len() as u32).saturating_sub(1), ..stamp.options() };
-        self.write_with(context, changes, options, stamp).await
+async fn put_all(request: &mut Request, context: &Context, puts: &[Put<'_>]) -> Outcome<()> {
+    let reader = check_raw_request(request, context, "", [])?;
+    let stamp = take_stamp(request, context, reader).await?.without_turn();
+    let mut changes = Vec::with_capacity(puts.len());
+    for put in puts {
+        let reader = check_raw_write(request, context, put.cf, [&put.key])?;
+        changes.push(put_change(reader, &put.key, &put.value, expiry_from_ttl(request, reader, put.ttl)?, stamp.ts));
     }
+    let options = shard::WriteOptions { grouped: (puts.len() as u32).saturating_sub(1), ..stamp.options() };
+    write_with(request, context, changes, options, stamp).await
 }
 
 #[cfg(test)]
