@@ -66,11 +66,17 @@ help:
 		/^[a-z-]+:/ { sub(/:.*/, ""); for (i = 0; i < n; i++) printf "  %-16s %s\n", i ? "" : $$0, text[i]; n = 0 }' Makefile
 
 ### Tests that CI runs
-.PHONY: test test-one check python interop tidb-test monitoring-test console-test
+.PHONY: test test-all test-steps test-one check python interop tidb-test monitoring-test console-test
 
-## Everything that CI runs: the Rust tests, and the other targets of this group. STEP=name repeats one step.
-test:
-	scripts/test.sh $(STEP)
+## The Rust tests, a few seeds of the simulator, the manual and released data. STEP=name repeats one step.
+test: test-steps
+
+## The rest of what CI runs: the whole simulator, TLS, timed tests and the other targets of this group.
+## `make test test-all` runs the steps of both side by side.
+test-all: test-steps
+
+test-steps:
+	scripts/test.sh $(or $(STEP),$(filter test test-all,$(MAKECMDGOALS)))
 
 ## One crate's tests: `make test-one CRATE=shard FILTER=crash`. SUITE=lib or SUITE=it builds only one test program.
 test-one:
@@ -181,15 +187,3 @@ headline: build
 ## All other benchmarks: WHAT=help lists the cases. Their options go in BENCH_FLAGS, and another server binary in BASALT_BIN.
 measure:
 	@scripts/measure.sh $(or $(WHAT),help) $(BENCH_FLAGS)
-
-# The names that these cases had as targets of their own.
-.PHONY: tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test
-.PHONY: ycsb core-holds pd-scale backup-bench scan-bench tidb-bench tidb-sysbench size-bench
-tidb-suite tidb-realtikv tidb-workloads backup-test changes-test authorization-test:
-	$(MAKE) tidb-test WHAT=$(patsubst tidb-%,%,$(@:-test=))
-ycsb core-holds pd-scale backup-bench scan-bench:
-	scripts/measure.sh $(@:-bench=) $(BENCH_FLAGS)
-tidb-bench tidb-sysbench:
-	scripts/measure.sh $(if $(filter tidb-bench,$@),pushdown,sysbench) $(TIDB_FLAGS)
-size-bench:
-	scripts/measure.sh $(patsubst disk,slow-disks,$(WHAT:catch-up=feed-catch-up))

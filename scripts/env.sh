@@ -98,6 +98,7 @@ choose_rocksdb() {
   else
     unset ROCKSDB_LIB_DIR
     echo "basalt: RocksDB $version is compiled from source ($reason)" >&2
+    [ "$mode" = source ] || echo "basalt: the first time, that adds about 30 CPU minutes; with micromamba on the PATH, it is downloaded" >&2
   fi
 }
 
@@ -130,6 +131,8 @@ set_up_build() {
   define_byte_order
 
   choose_rocksdb || return
+  [ -d "${CARGO_BUILD_BUILD_DIR:-$BASALT_CACHE/build}/release" ] ||
+    echo "basalt: the first build takes about 20 CPU minutes, which the $(nproc) CPUs of this machine share" >&2
   export PATH=$BASALT_ROOT/scripts/bin:$PATH
   export BASALT_SET_UP="$BASALT_ROOT ${BASALT_ROCKSDB:-auto}"
 }

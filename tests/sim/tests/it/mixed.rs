@@ -6,13 +6,18 @@ use std::path::Path;
 use basalt_tests::sim::mixed::{Coverage, Mix, RARE_STATES, Switch};
 use basalt_tests::sim::{Fault, Feature};
 
+/// The seeds that `make test` runs.
+const FIRST_SEEDS: u64 = 10;
+
+#[test]
+fn first_seeds_pass() {
+    (0..FIRST_SEEDS).map(Mix::draw).for_each(|mix| assert_eq!(mix.run().err(), None, "{mix:?}"));
+}
+
 #[test]
 fn constant_seeds_pass_with_every_feature() {
-    let mut features = BTreeSet::new();
-    for mix in (0..100).map(Mix::draw) {
-        assert_eq!(mix.run().err(), None, "{mix:?}");
-        features.extend(mix.features.iter());
-    }
+    (FIRST_SEEDS..100).map(Mix::draw).for_each(|mix| assert_eq!(mix.run().err(), None, "{mix:?}"));
+    let features: BTreeSet<_> = (0..100).flat_map(|seed| Mix::draw(seed).features.iter()).collect();
     assert_eq!(features, Feature::all().collect());
 }
 
