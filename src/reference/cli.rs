@@ -1,5 +1,8 @@
 //! Generates `cli.md` from clap's command tree.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
 use clap::{Arg, Command, CommandFactory as _};
 
 use super::{assert_current, row, table_header};
@@ -7,8 +10,8 @@ use crate::cli::Cli;
 
 const INTRODUCTION: &str = "# Command line
 
-`basalt` is one binary with a subcommand for each role. `basalt COMMAND --help` prints the same descriptions as this
-page. A flag overrides its environment variable. Node settings are in the [configuration reference](configuration.md).
+`basalt` is one binary with a subcommand for each role. This page has the first sentence on each argument, and
+`basalt COMMAND --help` has the rest. A flag overrides its environment variable. Node settings are in the [configuration reference](configuration.md).
 
 | Exit code | Meaning |
 |---|---|
@@ -40,9 +43,18 @@ fn sentence(help: Option<&clap::builder::StyledStr>) -> String {
     help.map(|help| format!("{}.", help.to_string().trim_end_matches('.'))).unwrap_or_default()
 }
 
+/// Returns the first sentence of an argument's help.
+fn summary(arg: &Arg) -> String {
+    let mut text = sentence(arg.get_help());
+    let starts_sentence = |at: &usize| text[at + 2..].starts_with(|next: char| !next.is_lowercase());
+    let end = text.match_indices(". ").map(|(at, _)| at).find(starts_sentence);
+    text.truncate(end.map_or(text.len(), |at| at + 1));
+    text
+}
+
 /// Returns the name, the default and the description.
 fn argument_cells(command: &Command, arg: &Arg) -> [String; 3] {
-    let mut description = sentence(arg.get_long_help().or(arg.get_help()));
+    let mut description = summary(arg);
     let mut default = String::new();
     if arg.get_action().takes_values() {
         let choices: Vec<_> = arg.get_possible_values().iter().map(|value| format!("`{}`", value.get_name())).collect();
@@ -89,16 +101,39 @@ fn command_row(command: &Command, parent: &Command) -> String {
     row(&[&format!("`{usage}`"), &about.replace("\n\n", " ")])
 }
 
-/// Appends the sections of `command` and its subcommands.
-fn describe(page: &mut String, command: &Command, parent: &Command, path: &str) {
+/// Appends the sections of `command` and its subcommands. `known` has the path at which each row has first appeared.
+fn describe(
+    page: &mut String,
+    known: &mut BTreeMap<[String; 3], String>,
+    [command, parent]: [&Command; 2],
+    path: &str,
+) {
     let level = "#".repeat(path.split(' ').count().min(4));
     let about = sentence(command.get_long_about().or(command.get_about()));
     let usage = command.clone().render_usage().to_string().replace("\n       ", "\n");
-    *page += &format!("\n{level} {path}\n\n{about}\n\n```text\n{}\n```\n", usage.trim_start_matches("Usage: "));
-    let arguments = own_arguments(command, parent);
-    if arguments.iter().any(|arg| arg.get_help().is_some()) {
-        *page += &table_header(&["Argument", "Default", "Description"]);
-        page.extend(arguments.into_iter().map(|arg| row(&argument_cells(command, arg).each_ref().map(String::as_str))));
+    let usage = usage.trim_start_matches("Usage: ");
+    *page += &format!("\n{level} {path}\n\n{about}\n");
+    // The heading and the tables say all that these placeholders do.
+    if usage.replace(" [OPTIONS]", "").replace(" <COMMAND>", "") != path {
+        *page += &format!("\n```text\n{usage}\n```\n");
+    }
+    let (mut rows, mut shared) = (String::new(), BTreeMap::<String, Vec<String>>::new());
+    for arg in own_arguments(command, parent).into_iter().filter(|arg| arg.get_help().is_some()) {
+        match (known.entry(argument_cells(command, arg)), arg.get_long()) {
+            (Entry::Occupied(first), Some(name)) => {
+                shared.entry(first.get().clone()).or_default().push(format!("`--{name}`"))
+            }
+            (entry, _) => {
+                rows += &row(&entry.key().each_ref().map(String::as_str));
+                entry.or_insert_with(|| path.to_owned());
+            }
+        }
+    }
+    if !rows.is_empty() {
+        *page += &(table_header(&["Argument", "Default", "Description"]) + &rows);
+    }
+    for (first, names) in shared {
+        *page += &format!("\nAs for [`{first}`](#{}): {}.\n", first.replace(' ', "-"), names.join(", "));
     }
     let (simple, others): (Vec<_>, Vec<_>) = visible_subcommands(command)
         .partition(|child| !child.has_subcommands() && own_arguments(child, command).len() <= ROW_ARGUMENTS_MAX);
@@ -107,7 +142,7 @@ fn describe(page: &mut String, command: &Command, parent: &Command, path: &str) 
         page.extend(simple.into_iter().map(|child| command_row(child, command)));
     }
     for child in others {
-        describe(page, child, command, &format!("{path} {}", child.get_name()));
+        describe(page, known, [child, command], &format!("{path} {}", child.get_name()));
     }
 }
 
@@ -120,8 +155,9 @@ fn the_cli_page_is_current() {
         let name = command.get_name();
         page += &row(&[&format!("[`basalt {name}`](#basalt-{name})"), &sentence(command.get_about())]);
     }
+    let mut known = BTreeMap::new();
     for command in visible_subcommands(&root) {
-        describe(&mut page, command, &root, &format!("basalt {}", command.get_name()));
+        describe(&mut page, &mut known, [command, &root], &format!("basalt {}", command.get_name()));
     }
     assert_current("cli.md", &page);
 }

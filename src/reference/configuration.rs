@@ -66,7 +66,7 @@ An environment variable holds the string without quotes: `BASALT_BASALT__GC_LIFE
 | Any other key in one of TiKV's sections, or one of its top-level keys | Ignored. One warning lists all such keys. |
 | Any other key in the file | The node does not start. |
 
-A restart also skips, with a warning, a faulty value in the file for a key that release 0.1.0 ignores, such as `log.level`.
+A restart also skips, with a warning, a faulty value in the file for some keys that the first release ignored, such as `log.level`.
 "#;
 
 const PD_INTRODUCTION: &str = r#"
