@@ -4,7 +4,7 @@ import json
 
 import pytest
 from client.backups import ask, raw_read, read, write
-from client.calls import commit, prewrite, put
+from client.calls import batch_rollback, commit, prewrite, put
 from client.mirrors import two_sites
 from client.patience import wait_for
 from client.protos import kv, sst
@@ -83,14 +83,16 @@ def test_an_export_has_what_a_restored_primary_has_committed_below_the_frontier(
     with mirror.following():
         tell_primary(mirror)
         write(source, {b"k/both": b"1"})
+        start = source.timestamps(1)
+        assert not ask(source, b"k/lost", prewrite(start, put(b"k/lost", b"1"), lock_ttl=600_000)).errors
+        end = source.timestamps(1)
         source.save_image()
-        start, end = source.timestamps(1), source.timestamps(1)
+        assert not ask(source, b"k/lost", batch_rollback(start, b"k/lost")).HasField("error")
         wait_for("a later timestamp", lambda: source.timestamps(1) > end + (4000 << 18))
         mirror.catch_up()
     source.restore_image()
     assert mirror.only(target)("promote")["frontier"] > end
     source.restart()
-    assert not ask(source, b"k/lost", prewrite(start, put(b"k/lost", b"1"))).errors
     assert not ask(source, b"k/lost", commit(start, end, b"k/lost")).HasField("error")
 
     back("rewind", "--export", tmp_path / "lost")
