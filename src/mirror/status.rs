@@ -81,6 +81,8 @@ fn add_progress(
     let doubt =
         |doubt: &MirrorDoubt| format!("{} ({})", doubt.cause, if doubt.is_running { "running" } else { "comparing" });
     let doubts: Vec<String> = record.doubts.iter().map(doubt).collect();
+    let absent =
+        if record.obstacle.is_empty() { "none; start `basalt mirror run`" } else { "none, or held up by the obstacle" };
     let shown = [
         ("frontier", moment(record.frontier).or(Some("none; the standby has no complete copy yet".into()))),
         ("complete", (record.frontier > 0).then(|| report::complete(record.complete_at()))),
@@ -90,7 +92,7 @@ fn add_progress(
         ("copy", is_copying.then(|| format!("{done} of {} regions", total.max(done)))),
         ("verified", moment(record.verified_at)),
         ("obstacle", Some(record.obstacle.clone()).filter(|text| !text.is_empty())),
-        ("process", is_running.map(|yes| if yes { "running" } else { "none; start `basalt mirror run`" }.into())),
+        ("process", is_running.map(|yes| if yes { "running" } else { absent }.into())),
     ];
     rows.extend(shown.into_iter().filter_map(|(name, value)| Some((name.into(), value?))));
     let fields = json!({

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from client.answers import is_empty
-from client.backups import ask, random_pairs, raw_read, raw_write, read, succeeds, within, write
+from client.backups import ask, fails, random_pairs, raw_read, raw_write, read, succeeds, within, write
 from client.calls import commit, prewrite, put
 from client.mirrors import two_sites
 from client.patience import wait_for
@@ -159,3 +159,12 @@ def test_verify_names_the_differences_and_repairs_them(mirror, tmp_path):
         assert values == {b"k/extra": b"1", b"k/order1": b"paid", b"k/order2": b"paid"}
         mirror.catch_up()
         assert read(mirror.target, b"k") == read(mirror.source, b"k") == data
+
+
+def test_a_primary_of_api_v1_refuses_a_restore_of_raw_keys(mirror, start, tmp_path):
+    with start("raw-source") as other:
+        raw_write(other, {b"raw": b"v"})
+        succeeds(other, "backup", "--mode", "raw", "--storage", tmp_path / "raw")
+    with mirror.following():
+        assert "cannot follow raw writes" in fails(mirror.source, "restore", "--storage", tmp_path / "raw")
+        assert mirror("verify")["differing"] == 0

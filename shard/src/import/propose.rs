@@ -63,6 +63,13 @@ pub async fn ingest(
         return Err(not_staged(host.node.store));
     };
     let range = hull(files.iter().flat_map(|file| &file.meta.range).flat_map(|range| [&range.start, &range.end]));
+    let is_raw = |file: &Arc<StagedFile>| {
+        let mut bounds = file.meta.range.iter().flat_map(|range| [&range.start, &range.end]);
+        bounds.any(|key| !mvcc::kinds::has_txn_form(file.id.cf, key))
+    };
+    if host.node.api != ApiMode::V2 && files.iter().any(is_raw) {
+        host.admit_write(crate::WriteIntent::Unversioned).map_err(StagingError::Invalid)?;
+    }
     drop(files);
     let announced = match now.filter(|_| has_versions(host, ids.iter().map(|id| id.cf))) {
         Some(now) => Some(Box::pin(announce(host, &context, range.clone(), now)).await?),
