@@ -1,6 +1,6 @@
 //! `basalt ctl consistency`: runs the nodes' comparison of replicas at once, and at full speed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -8,7 +8,7 @@ use base::{KeyRange, KeySet};
 use pd_client::ReplicaHash;
 use proto::{metapb, pdpb};
 use serde_json::{Value, json};
-use server::{Compared, Comparer};
+use server::{CompareError, Compared, Comparer};
 
 use super::cluster::{Cluster, rpc_context};
 use super::console::Console;
@@ -27,10 +27,20 @@ impl Cluster {
         let comparer = Comparer::new(self.pd_client().await?, self.channels.clone());
         let (mut same, mut different, mut unknown) = (0, 0, 0);
         let (mut results, mut tried) = (Vec::new(), KeySet::default());
+        let mut unreachable = BTreeMap::new();
         let mut pending = self.untried(&tried).await?;
         pending.retain(|meta| region.is_none_or(|region| region == meta.id));
         while let Some(mut meta) = pending.pop_front() {
-            let outcome = Box::pin(self.compare(&comparer, &mut meta)).await;
+            // Each further region of a store that is down would wait as long as the first.
+            let outcome = match meta.peers.iter().find_map(|peer| unreachable.get_key_value(&peer.store_id)) {
+                Some((store, why)) => Err(CompareError::Unreachable(*store, String::clone(why)).into()),
+                None => Box::pin(self.compare(&comparer, &mut meta)).await,
+            };
+            if let Some(CompareError::Unreachable(store, why)) =
+                outcome.as_ref().err().and_then(anyhow::Error::downcast_ref)
+            {
+                unreachable.insert(*store, why.clone());
+            }
             if outcome.is_err()
                 && let Some(merge_target) = self.merge_target(&meta).await?
             {
@@ -109,7 +119,7 @@ impl Cluster {
 
 /// Returns the outcome as text and as JSON.
 fn describe(region: u64, outcome: &Result<Compared>) -> (String, Value) {
-    let compared @ Compared { index, safe_point, replicas } = match outcome {
+    let compared @ Compared { index, safe_point, destroyed_ranges, replicas } = match outcome {
         Ok(compared) => compared,
         Err(error) => {
             let error = error_chain(error);
@@ -121,8 +131,13 @@ fn describe(region: u64, outcome: &Result<Compared>) -> (String, Value) {
     };
     if compared.is_equal() {
         let (keys, bytes) = replicas.iter().map(|(replica, bytes)| (replica.keys, *bytes)).max().unwrap_or_default();
-        let result = json!({ "region": region, "result": "same", "index": index, "keys": keys, "bytes": bytes });
-        return (format!("the same at entry {index}: {keys} keys, {bytes} bytes"), result);
+        let mut result = json!({ "region": region, "result": "same", "index": index, "keys": keys, "bytes": bytes });
+        let mut text = format!("the same at entry {index}: {keys} keys, {bytes} bytes");
+        if *destroyed_ranges > 0 {
+            result["destroyed_ranges"] = json!(destroyed_ranges);
+            text += &format!(", without {destroyed_ranges} destroyed ranges");
+        }
+        return (text, result);
     }
     let hashes = replicas.iter().map(|(ReplicaHash { store, hash, keys }, bytes)| {
         (store, json!({ "index": index, "safe_point": safe_point, "hash": hash, "keys": keys, "bytes": bytes }))

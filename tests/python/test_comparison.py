@@ -56,7 +56,7 @@ def test_a_key_that_only_the_leader_has_is_reported_and_removed(start, folder):
         for store in cluster.stores[1:]:
             assert not store.ask(kv.UnsafeDestroyRangeRequest(start_key=b"d", end_key=b"e")).error
         [compared] = ctl.json("consistency", "--all")
-        assert (compared["result"], compared["keys"]) == ("same", 2), "a range that only some stores have destroyed"
+        assert (compared["result"], compared["keys"], compared["destroyed_ranges"]) == ("same", 2, 1)
     with start("compare", nodes=3, config=CONFIG, keeps_data=True) as cluster:
         lead_from_first_node(cluster)
         assert differences(Ctl(cluster.pd_address)) == [], "a range that is being destroyed is not compared"

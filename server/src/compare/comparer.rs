@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use pd_client::{Difference, PdClient, PdClientError, ReplicaHash};
-use proto::basalt::{ReplicaClient, ReplicaRequest, ReplicaResponse};
+use proto::basalt::{Removals, ReplicaClient, ReplicaRequest, ReplicaResponse};
 use proto::metapb;
 use proto::rpc::{CallContext, Code, Status};
 
@@ -76,6 +76,8 @@ pub struct Compared {
     pub index: u64,
     /// The garbage at this safe point is excluded.
     pub safe_point: u64,
+    /// The number of ranges that are excluded, because a store has destroyed them.
+    pub destroyed_ranges: usize,
     /// Each replica that has taken part, and the bytes that it has hashed.
     pub replicas: Vec<(ReplicaHash, u64)>,
 }
@@ -186,8 +188,8 @@ impl Comparer {
         let is_connected = |peer: &&metapb::Peer| self.channels.borrow().contains_key(&peer.store_id);
         let connected = request.region().peers.iter().filter(is_connected);
         join_all(connected.map(|peer| self.call(peer.store_id, ReplicaClient::close, &request))).await;
-        let safe_point = request.removals.map_or(0, |removals| removals.safe_point);
-        Ok(Compared { index: request.index, safe_point, replicas: hashes? })
+        let Removals { safe_point, destroyed, .. } = request.removals.unwrap_or_default();
+        Ok(Compared { index: request.index, safe_point, destroyed_ranges: destroyed.len(), replicas: hashes? })
     }
 
     /// Has all replicas pin their data at one index. Sets that index and their removals in `request`.
