@@ -17,7 +17,7 @@ pub(crate) const FILES_IN_FLIGHT: usize = 8;
 pub async fn verify(archive: &Archive, progress: &dyn Progress) -> Result<Summary> {
     let Manifest { meta, period, .. } = Manifest::load(archive).await?;
     verify_files(archive, meta.files.iter().collect(), progress).await?;
-    Ok(Summary { log_since_ts: period.log_since(&meta), ..Summary::of(&meta, &meta.files) })
+    Ok(period.summary(&meta, &meta.files))
 }
 
 pub(crate) async fn verify_files(archive: &Archive, files: Vec<&File>, progress: &dyn Progress) -> Result<()> {

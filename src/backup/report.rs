@@ -22,6 +22,7 @@ pub(super) struct Report {
     files: u64,
     file_bytes: u64,
     checksum: String,
+    lacks_deleted_ranges: bool,
     seconds: f64,
     #[serde(flatten)]
     ranges: Option<Ranges>,
@@ -44,7 +45,18 @@ struct Replay {
 
 impl Report {
     pub(super) fn new(verb: &'static str, summary: &Summary, elapsed: Duration) -> Report {
-        let Summary { mode, backup_ts, since_ts, log_since_ts, files, file_bytes, keys, bytes, checksum } = *summary;
+        let Summary {
+            mode,
+            backup_ts,
+            since_ts,
+            log_since_ts,
+            files,
+            file_bytes,
+            keys,
+            bytes,
+            checksum,
+            lacks_deleted,
+        } = *summary;
         let mode = mode.map_or("tables", |mode| if mode == Mode::Txn { "txn" } else { "raw" });
         let (checksum, seconds) = (format!("{checksum:016x}"), elapsed.as_secs_f64());
         Report {
@@ -58,6 +70,7 @@ impl Report {
             files,
             file_bytes,
             checksum,
+            lacks_deleted_ranges: lacks_deleted,
             seconds,
             ranges: None,
             replay: None,
@@ -91,6 +104,10 @@ impl Report {
             ("keys", Some(format!("{} ({})", self.keys, HumanBytes(self.bytes)))),
             ("files", Some(format!("{} ({})", self.files, HumanBytes(self.file_bytes)))),
             ("checksum", Some(self.checksum.clone())),
+            (
+                "lacks",
+                self.lacks_deleted_ranges.then(|| "keys of ranges that were deleted while the backup ran".into()),
+            ),
             ("compared", self.ranges.as_ref().map(compared)),
             (
                 "replayed",

@@ -199,6 +199,7 @@ def test_a_backup_names_a_range_that_was_deleted_while_it_ran(target, key, place
         assert "interrupted" in failure_of(first)
     assert not ask(target, last, kv.DeleteRangeRequest(start_key=last, end_key=last + b"0")).error
     assert "lacks keys of the ranges that are deleted while it runs" in succeeds(target, *backup)["messages"]
+    assert succeeds(None, "backup", "verify", "--storage", place)["lacks_deleted_ranges"]
 
 
 def test_a_backup_outlives_a_split_and_a_hung_store(source, target, key, place):

@@ -27,7 +27,7 @@ const COPY_PAUSE_FACTOR: f64 = 1.2;
 pub(super) struct Checkpoint<'a> {
     archive: &'a Archive,
     meta: RefCell<BackupMeta>,
-    period: Period,
+    pub(super) period: Cell<Period>,
     gaps: RefCell<Gaps>,
     /// The number of pieces in the stored copy; `None` before the first save.
     saved: Cell<Option<u64>>,
@@ -72,7 +72,7 @@ impl<'a> Checkpoint<'a> {
         let pieces = stream::iter(std::mem::take(&mut meta.ranges));
         let pair_files = std::mem::take(&mut meta.files);
         meta.raw_ranges.truncate(1);
-        let (meta, gaps) = (RefCell::new(meta), RefCell::new(Gaps::new(range)));
+        let (meta, period, gaps) = (RefCell::new(meta), Cell::new(period), RefCell::new(Gaps::new(range)));
         let number = Cell::new(latest_number(archive).await?);
         let checkpoint =
             Checkpoint { archive, meta, period, gaps, saved: Cell::new(None), number, added: Cell::new(0) };
@@ -136,7 +136,7 @@ impl<'a> Checkpoint<'a> {
     pub(super) async fn save(&self) -> Result<()> {
         let pieces = Some(self.pieces());
         if self.saved.get() != pieces {
-            let stored = codec::encode(self.archive, &self.meta.borrow(), None, self.period)?;
+            let stored = codec::encode(self.archive, &self.meta.borrow(), None, self.period.get())?;
             let (storage, number) = (&self.archive.storage, self.number.get());
             match storage.put(&name_of(number), stored.clone()).await {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {

@@ -22,6 +22,7 @@ use proto::rpc::CallContext;
 
 use super::Run;
 use super::checkpoint::{Checkpoint, first_absent};
+use crate::manifest::Period;
 use crate::scope::{DEFAULT_CF, Scope};
 use crate::{Error, Mode, Result};
 
@@ -51,8 +52,6 @@ struct Collector<'a> {
     /// The last obstacle at each store.
     obstacles: RefCell<BTreeMap<u64, String>>,
     progressed: Cell<Instant>,
-    /// Whether the user has been told that the backup lacks a deleted range.
-    lacks_deleted: Cell<bool>,
     completed: Notify,
 }
 
@@ -66,10 +65,9 @@ struct Round {
 
 /// Fills the gaps of `checkpoint`.
 pub(super) async fn collect<'a>(run: Run<'a>, scope: &'a Scope, checkpoint: &'a Checkpoint<'a>) -> Result<()> {
-    let (pushed, open, writing, obstacles, lacks_deleted) = Default::default();
+    let (pushed, open, writing, obstacles) = Default::default();
     let (progressed, completed) = (Cell::new(executor::now()), Notify::new());
-    let collector =
-        Collector { run, scope, checkpoint, pushed, open, writing, obstacles, progressed, lacks_deleted, completed };
+    let collector = Collector { run, scope, checkpoint, pushed, open, writing, obstacles, progressed, completed };
     let (mut known, mut stores) = (BTreeSet::new(), FuturesUnordered::new());
     let mut delay = Duration::ZERO;
     while !checkpoint.is_complete() {
@@ -134,7 +132,8 @@ impl Collector<'_> {
                         return Error::Store { store, cause };
                     }
                     // The cluster lacks these keys too, and a backup that failed here would never end beside a queue.
-                    if !self.lacks_deleted.replace(true) {
+                    let period = self.checkpoint.period.get();
+                    if !self.checkpoint.period.replace(Period { lacks_deleted: true, ..period }).lacks_deleted {
                         self.run.progress.note(&format!(
                             "warning: the backup lacks keys of the ranges that are deleted while it runs; {cause}"
                         ));
@@ -163,7 +162,7 @@ impl Collector<'_> {
             let mut context = CallContext::default();
             context.metadata.push(external_storage::BACKUP_PROGRESS_KEY, "1");
             context.metadata.push(mvcc::backup::RAW_ONLY_KEY, "1");
-            if !self.lacks_deleted.get() {
+            if self.run.options.backup_ts.is_some() || !self.checkpoint.period.get().lacks_deleted {
                 // TiDB destroys only the tables that were dropped before its safe point, and so before this timestamp.
                 let has_tidb = self.run.cluster.pd.has_tidb().await.unwrap_or(false);
                 context.metadata.push(external_storage::BACKUP_INTACT_KEY, if has_tidb { "false" } else { "true" });

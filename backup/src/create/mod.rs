@@ -100,7 +100,7 @@ impl Run<'_> {
         let scope = manifest::scope_of(&meta)?;
         let period = match period {
             Some(period) => period,
-            None => Period { log_checkpoint: Box::pin(self.log_checkpoint(&scope)).await?, finished: 0 },
+            None => Period { log_checkpoint: Box::pin(self.log_checkpoint(&scope)).await?, ..Period::default() },
         };
         let request = GcRequest {
             service: format!("basalt-backup-{id}"),
@@ -125,7 +125,7 @@ impl Run<'_> {
             return Err(error);
         }
         hold.renew().await?;
-        let meta = checkpoint.into_manifest();
+        let (period, meta) = (checkpoint.period.get(), checkpoint.into_manifest());
         self.publish(&meta, &scope, Period { finished: self.cluster.timestamp().await?, ..period }).await?;
         hold.release().await;
         if meta.files.is_empty() && meta.start_version == 0 {
@@ -139,7 +139,7 @@ impl Run<'_> {
             self.progress
                 .note(&format!("warning: the backup is finished, but earlier gaps may stay reported: {error}"));
         }
-        Ok(Summary { log_since_ts, ..Summary::of(&meta, &meta.files) })
+        Ok(period.summary(&meta, &meta.files))
     }
 
     /// Returns the keyspaces that overlap `scope`. An id never changes its name, so a list from after the copy is complete.

@@ -48,6 +48,8 @@ pub struct Summary {
     pub bytes: u64,
     /// The XOR of the CRC-64 of each pair.
     pub checksum: u64,
+    /// Whether it may lack keys of a range that was deleted while the backup ran.
+    pub lacks_deleted: bool,
 }
 
 impl Summary {
@@ -74,9 +76,17 @@ pub(crate) struct Period {
     /// A timestamp after the last read.
     #[prost(uint64, tag = "1003")]
     pub(crate) finished: u64,
+    /// See [`Summary::lacks_deleted`].
+    #[prost(bool, tag = "1004")]
+    pub(crate) lacks_deleted: bool,
 }
 
 impl Period {
+    /// Returns the summary of some `files` of a backup.
+    pub(crate) fn summary<'a>(self, meta: &BackupMeta, files: impl IntoIterator<Item = &'a File>) -> Summary {
+        Summary { log_since_ts: self.log_since(meta), lacks_deleted: self.lacks_deleted, ..Summary::of(meta, files) }
+    }
+
     /// See [`Summary::log_since_ts`].
     pub(crate) fn log_since(self, meta: &BackupMeta) -> u64 {
         if meta.is_raw_kv { self.log_checkpoint } else { meta.end_version }

@@ -204,8 +204,8 @@ async fn plan_and_run(
     let claim = Claim::acquire(cluster, "restore", &run.id).await?;
     let result = guarded(run.check_and_load(&placement, changes), claim.keep()).await;
     claim.release().await;
-    let mut files = Summary::of(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
-    files.log_since_ts = manifest.period.log_since(&manifest.meta);
+    let files =
+        manifest.period.summary(&manifest.meta, run.pieces.iter().flat_map(|piece| piece.files.iter().copied()));
     let (verified_ranges, replayed_keys) = result?;
     Ok(RestoreSummary { files, ranges: run.pieces.len() as u64, verified_ranges, restored_ts, replayed_keys, skipped })
 }
