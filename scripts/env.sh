@@ -132,7 +132,7 @@ set_up_build() {
 
   choose_rocksdb || return
   [ -d "${CARGO_BUILD_BUILD_DIR:-$BASALT_CACHE/build}/release" ] ||
-    echo "basalt: the first build takes about 20 CPU minutes, which the $(nproc) CPUs of this machine share" >&2
+    echo "basalt: the first build takes about 30 CPU minutes, which the $(nproc) CPUs of this machine share" >&2
   export PATH=$BASALT_ROOT/scripts/bin:$PATH
   export BASALT_SET_UP="$BASALT_ROOT ${BASALT_ROCKSDB:-auto}"
 }
