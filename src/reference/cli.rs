@@ -11,7 +11,7 @@ use crate::cli::Cli;
 const INTRODUCTION: &str = "# Command line
 
 `basalt` is one binary with a subcommand for each role. This page has the first sentence on each argument, and
-`basalt COMMAND --help` has the rest. A flag overrides its environment variable. Node settings are in the [configuration reference](configuration.md).
+`basalt COMMAND --help` has the rest. Positional arguments stand in their order. A flag overrides its environment variable. Node settings are in the [configuration reference](configuration.md).
 
 | Exit code | Meaning |
 |---|---|
@@ -113,8 +113,8 @@ fn describe(
     let usage = command.clone().render_usage().to_string().replace("\n       ", "\n");
     let usage = usage.trim_start_matches("Usage: ");
     *page += &format!("\n{level} {path}\n\n{about}\n");
-    // The heading and the tables say all that these placeholders do.
-    if usage.replace(" [OPTIONS]", "").replace(" <COMMAND>", "") != path {
+    // The tables say all that the usage does, unless it has alternatives.
+    if usage.contains(['|', '\n']) {
         *page += &format!("\n```text\n{usage}\n```\n");
     }
     let (mut rows, mut shared) = (String::new(), BTreeMap::<String, Vec<String>>::new());

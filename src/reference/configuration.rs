@@ -54,7 +54,8 @@ backend are flags only.
 | address | `host:port`, optionally with `http://` or `https://`. | `"10.0.1.1:20160"`, `"[::1]:20160"` |
 | list | An array of strings, or one string with commas. | `["tidb", "pd"]`, `"tidb,pd"` |
 
-An environment variable holds the string without quotes: `BASALT_BASALT__GC_LIFE_TIME=1h30m`.
+Each key that is not a table has an environment variable: `BASALT_` and the key in capitals, with `__` for `.` and `_` for `-`.
+It holds the string without quotes: `BASALT_BASALT__GC_LIFE_TIME=1h30m`.
 
 ## Unknown keys
 
@@ -87,10 +88,6 @@ fn code_list(names: &[&str]) -> String {
 
 fn section(key: &Key) -> &str {
     key.name.split_once('.').map_or("", |(section, _)| section)
-}
-
-fn variable(key: &Key) -> String {
-    format!("`BASALT_{}`", key.name.to_uppercase().replace('.', "__").replace('-', "_"))
 }
 
 /// Formats a default value, with the largest exact unit for a size or a duration.
@@ -126,7 +123,7 @@ fn the_configuration_page_is_current() {
             "" => "\n## Top-level keys\n".into(),
             section => format!("\n## `[{section}]`\n"),
         };
-        page += &table_header(&["Key", "Default", "Online", "Environment variable", "Meaning"]);
+        page += &table_header(&["Key", "Default", "Online", "Meaning"]);
         for key in keys {
             let (meaning, default) = match &defaults[key.name] {
                 Value::Null => {
@@ -135,9 +132,8 @@ fn the_configuration_page_is_current() {
                 }
                 value => (key.doc, format_default(key, value)),
             };
-            let variable = if key.format == "table" { "none".into() } else { variable(key) };
-            let online = if key.is_online { "yes" } else { "no" };
-            page += &row(&[&format!("`{}`", key.name), &default, online, &variable, meaning]);
+            let online = if key.is_online { "yes" } else { "" };
+            page += &row(&[&format!("`{}`", key.name), &default, online, meaning]);
         }
     }
     assert_current("configuration.md", &(page + &pd_section()));
