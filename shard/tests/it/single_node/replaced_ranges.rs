@@ -253,8 +253,10 @@ fn the_plan_of_a_backup_survives_only_writes() {
 fn an_import_fails_where_no_backup_waits_for_it() {
     run(1, ShardConfig::default(), async |node| {
         let puts = || deleted_key(false).into_iter().map(|(cf, key, value)| Modify::Put { cf, key, value }).collect();
+        node.host.update_routes(&[(REGION, Some(ShardId(0)))]);
         let after_a_migration = async {
             assert!(node.migrate().await);
+            node.host.update_routes(&[(REGION, Some(ShardId(1)))]);
             executor::sleep(Duration::from_secs(1)).await;
             SAFE_POINT
         };

@@ -50,13 +50,16 @@ fn ctl_error(cluster: &Cluster, arguments: &[&str]) -> String {
 #[test]
 fn console_has_no_region_health_until_pd_has_checked_a_region() {
     let mut cluster = cluster(0);
-    let unhealthy = |cluster: &Cluster| cluster.get("/console/data/state")["unhealthy_regions"].clone();
+    let finds = |cluster: &Cluster, kind: &str| {
+        let state = cluster.get("/console/data/state");
+        state["findings"].as_array().expect("findings").iter().any(|finding| finding["kind"] == kind)
+    };
     wait_for("the first count", || cluster.pd_metrics().contains("pd_regions_under_replicated"));
-    assert_eq!(unhealthy(&cluster), Value::Null);
+    assert!(finds(&cluster, "unchecked"));
 
     cluster.add(cluster.dir().join("node"), "127.0.0.1:0");
-    wait_for("a count of the first region", || !unhealthy(&cluster).is_null());
-    assert_eq!(unhealthy(&cluster)["under_replicated"], 1);
+    wait_for("a count of the first region", || !finds(&cluster, "unchecked"));
+    assert!(finds(&cluster, "regions-under-replicated"));
 }
 
 #[test]
