@@ -45,7 +45,11 @@ def fill(cluster, prefix, regions, values, value_bytes):
 def test_a_backup_resumes_from_a_numbered_checkpoint(cluster, key, bucket):
     pairs, flags = fill(cluster, key, 12, 1, MIB), ["-s", bucket.url("full"), *within(key)]
     with running(cluster, "backup", *flags, "--rate-limit", "1MiB") as backup:
-        wait_for("a second checkpoint", lambda: "full/backup.checkpoint.1" in bucket.files)
+        # The first pieces may be empty.
+        wait_for(
+            "a numbered checkpoint with a file",
+            lambda: any(b".sst" in data for name, data in bucket.files.copy().items() if "backup.checkpoint." in name),
+        )
         backup.send_signal(signal.SIGINT)
         failure_of(backup)
     earlier = {name for name in bucket.files if name.endswith(".sst")}

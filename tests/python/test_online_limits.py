@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
-from client.answers import committed, is_empty, records
+from client.answers import commit, committed, is_empty, prewrite, put, records
 from client.backups import succeeds, within
 from client.cluster import CALL_SECONDS
 from client.patience import wait_for
@@ -39,8 +39,11 @@ def store(cluster):
 
 def commit_mibs(cluster, prefix, mibs=2):
     """Returns a timestamp before the commit."""
-    first, rows = cluster.timestamps(3), {prefix + b"%03d" % n: os.urandom(16 << 10) for n in range(64 * mibs)}
-    committed(cluster.client(prefix), first + 1, first + 2, rows)
+    first, rows = cluster.timestamps(2), {prefix + b"%03d" % n: os.urandom(16 << 10) for n in range(64 * mibs)}
+    client = cluster.client(prefix)
+    assert is_empty(client.ask(prewrite(first + 1, *(put(key, value) for key, value in rows.items()))))
+    # A timestamp from before the prewrite could be below the region's resolved timestamp.
+    assert not client.ask(commit(first + 1, cluster.timestamps(1), *rows)).HasField("error")
     return first
 
 

@@ -54,6 +54,8 @@ def load(cluster, key):
 def test_go_tool_pprof_shows_the_functions_of_a_node_and_of_pd(cluster, key, tmp_path):
     if not shutil.which("go"):
         pytest.skip("Go is not installed")
+    # Go compiles the tool at its first use, which must not count as a wait for samples.
+    subprocess.run(["go", "tool", "-n", "pprof"], capture_output=True, timeout=600, check=True)
 
     def shows(address, crate):
         url = f"{address}{PROFILE}?seconds=1&frequency=999"
