@@ -129,7 +129,12 @@ impl ChangeFeeds {
     }
 
     fn check_expected(&self, Received { range, changes, .. }: &Received, is_raw: bool) {
-        assert!(changes.is_sorted_by(|a, b| (a.commit_ts, &a.key) < (b.commit_ts, &b.key)), "a feed is out of order");
+        // The record of a range may start at a key, or at another range, of the same timestamp.
+        let is_in_order = |a: &Change, b: &Change| match (a.commit_ts, &a.key).cmp(&(b.commit_ts, &b.key)) {
+            std::cmp::Ordering::Equal => a.range != b.range,
+            order => order.is_lt(),
+        };
+        assert!(changes.is_sorted_by(is_in_order), "a feed is out of order");
         let entry =
             |change: &Change| (change.key.clone(), if is_raw { 0 } else { change.commit_ts }, change.value.clone());
         let (received, expected) = (changes.iter().map(entry).collect(), self.expected.borrow());
