@@ -1,5 +1,7 @@
 //! A common interface for region requests, so that a client can route and retry all of them with the same code.
 
+use std::fmt::Debug;
+
 use crate::kvrpcpb as kv;
 use crate::rpc::{CallContext, Channel, Status};
 use crate::{errorpb, tikvpb};
@@ -9,9 +11,9 @@ use crate::{errorpb, tikvpb};
 pub const DIRECT_SOURCE: &str = "basalt_direct";
 
 /// A request to one region.
-pub trait RegionCommand: Clone + 'static {
+pub trait RegionCommand: Clone + Debug + 'static {
     /// The response type.
-    type Response: 'static;
+    type Response: Debug + 'static;
 
     /// Returns the `context` field, which names the region, its epoch and the peer.
     fn context(&mut self) -> &mut Option<kv::Context>;

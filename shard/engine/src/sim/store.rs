@@ -197,6 +197,7 @@ impl Store {
     }
 
     pub(super) fn set(&mut self, cf: Cf, key: Bytes, value: Option<Bytes>) {
+        tracing::trace!(?cf, ?key, ?value, "an engine stores");
         let bytes = key.len() + value.as_ref().map_or(0, Bytes::len);
         self.memtable_bytes += bytes as u64;
         self.memtable[cf.index()].insert(key.clone(), value.clone());

@@ -43,9 +43,9 @@ pub(crate) struct Explore {
     /// Switch off whatever the seed's failure does not need.
     #[arg(long, requires = "seed")]
     shrink: bool,
-    /// Log at debug level.
-    #[arg(long, requires = "seed")]
-    verbose: bool,
+    /// Log at debug level. Given twice, it also logs the transactions' requests and the engines' writes.
+    #[arg(long, requires = "seed", action = clap::ArgAction::Count)]
+    verbose: u8,
 }
 
 #[derive(Default)]

@@ -91,9 +91,9 @@ struct Args {
     /// Print the event hash of each seed.
     #[arg(long)]
     hashes: bool,
-    /// With `--seed`, log at debug level.
-    #[arg(long)]
-    verbose: bool,
+    /// With `--seed`, log at debug level. Given twice, it also logs the transactions' requests and the engines' writes.
+    #[arg(long, action = clap::ArgAction::Count)]
+    verbose: u8,
     /// Print every step.
     #[arg(long)]
     trace: bool,
@@ -109,13 +109,13 @@ struct Results {
     failed: Vec<u64>,
 }
 
-fn log_to_stderr(is_verbose: bool) {
+fn log_to_stderr(verbosity: u8) {
     // Lines start with the virtual time and the machine.
     let timer: fn(&mut Writer<'_>) -> std::fmt::Result = |line| match executor::sim::current_machine() {
         Some((name, now)) => write!(line, "{:8.3} {name:<6}", now.0 as f64 / 1e9),
         None => Ok(()),
     };
-    let level = if is_verbose { LevelFilter::DEBUG } else { LevelFilter::INFO };
+    let level = [LevelFilter::INFO, LevelFilter::DEBUG, LevelFilter::TRACE][usize::from(verbosity.min(2))];
     tracing_subscriber::fmt()
         .with_writer(std::io::stderr)
         .with_ansi(false)

@@ -346,7 +346,9 @@ async fn send<C: RegionCommand>(
         let kv::Context { resolved_locks, committed_locks, txn_source, .. } =
             command.context().take().unwrap_or_default();
         *command.context() = Some(kv::Context { resolved_locks, committed_locks, txn_source, ..context });
+        tracing::trace!(?command, "a client sends");
         let mut response = command.send(&stub, cx).await?;
+        tracing::trace!(?command, ?response, "a client receives");
         Ok((C::region_error(&mut response), response))
     });
     Box::pin(response).await
