@@ -45,7 +45,7 @@ struct Spilled {
 
 fn position_of(change: &Change) -> Position {
     let tail = |range: &DeletedRange| {
-        let kind = [range.is_unknown, range.is_destruction, range.is_import].map(u8::from);
+        let kind = [range.is_unknown, range.is_destruction, range.is_import, range.is_incomplete].map(u8::from);
         [&kind[..], &range.end].concat().into()
     };
     (change.commit_ts, change.key.clone(), change.range.as_deref().map(tail))
@@ -175,12 +175,13 @@ mod tests {
         let with = |range| Change { range: Some(Box::new(range)), ..commit.clone() };
         let import = |end: &'static str| with(DeletedRange { end: end.into(), is_import: true, ..Default::default() });
         let unknown = with(DeletedRange { end: "y".into(), is_unknown: true, ..Default::default() });
-        let expected = [commit.clone(), import("y"), import("z"), unknown];
+        let delete = |is_incomplete| with(DeletedRange { end: "y".into(), is_incomplete, ..Default::default() });
+        let expected = [commit.clone(), delete(false), delete(true), import("y"), import("z"), unknown];
         executor::run_one(executor::IoChoice::Epoll, async move || {
             for bytes_max in [0, usize::MAX] {
                 let (mut sorter, mut found) = (Sorter::new(bytes_max), Vec::new());
                 expected.iter().chain(&expected).rev().for_each(|change| sorter.insert(change.clone()));
-                for ts in [4, 5, 5, 5, 5] {
+                for ts in [4, 5, 5, 5, 5, 5, 5] {
                     found.extend(sorter.take_up_to(ts).await?.0);
                 }
                 assert_eq!(found, expected, "with {bytes_max} bytes");
