@@ -6,6 +6,7 @@ from client.answers import is_empty
 from client.backups import COMMAND_SECONDS, ask, read, write
 from client.calls import commit, get, prewrite, put
 from client.patience import wait_for
+from client.protos import kv
 from test_mirror_standby import refuses_writes
 from test_range_deletes import delete_range
 
@@ -61,6 +62,18 @@ def test_a_commit_that_is_repeated_after_a_switch_succeeds(mirror):
         mirror.reversed().catch_up()
         assert not ask(source, b"k", request).HasField("error")
         assert ask(source, b"other", prewrite(start, put(b"other"))).errors
+
+
+def test_a_switch_finishes_an_async_commit_whose_primary_key_is_only_locked(mirror):
+    source = mirror.source
+    with mirror.following():
+        start, mutations = source.timestamps(1), [kv.Mutation(op=kv.Lock, key=b"k1"), put(b"k2")]
+        response = ask(source, b"k1", prewrite(start, *mutations, use_async_commit=True, secondaries=[b"k2"]))
+        assert response.min_commit_ts
+        assert not ask(source, b"k2", commit(start, response.min_commit_ts, b"k2")).HasField("error")
+        mirror("switch")
+        mirror.reversed().catch_up()
+        assert not ask(source, b"k1", commit(start, response.min_commit_ts, b"k1")).HasField("error")
 
 
 def test_a_switch_to_a_standby_that_cannot_serve_fences_nothing(mirror):

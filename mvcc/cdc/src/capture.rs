@@ -137,7 +137,9 @@ impl Capture {
         let Some(lock) = KeyLocks::decode(stored)?.exclusive() else { return Ok(()) };
         let (tracked, is_put) =
             (TrackedLock { start_ts: lock.start_ts, generation: lock.generation }, lock.kind == LockKind::Put);
-        let is_wanted = (is_put || lock.kind == LockKind::Delete) && self.selection.has_source(lock.txn_source);
+        // Even a lock that writes nothing decides its async commit, so a mirror's switch must not remove it unresolved.
+        let is_awaited = is_put || lock.kind == LockKind::Delete || (self.selection.is_log && lock.use_async_commit);
+        let is_wanted = is_awaited && self.selection.has_source(lock.txn_source);
         // A heartbeat rewrites a lock. Only a later flush of pipelined DML changes its value.
         if !is_wanted || self.locks.get(encoded) == Some(tracked) {
             return Ok(());
@@ -258,6 +260,20 @@ mod tests {
     fn a_record_without_a_lock_has_a_row_unless_it_is_rewritten_or_late() {
         let changes = vec![value("a"), record(16, None), unlock(), record(16, Some(TimeStamp::ZERO)), record(15, None)];
         assert_eq!(rows_of(changes), ["Committed old>a"]);
+    }
+
+    #[test]
+    fn a_log_waits_for_an_async_commit_that_writes_nothing() {
+        for (is_log, use_async_commit) in [(true, true), (true, false), (false, true)] {
+            let mut capture = Capture::new(Selection { is_log, ..Selection::default() });
+            let value = Lock { use_async_commit, ..Lock::new(LockKind::Lock, "k".into(), START, 0) }.encode();
+            let oldest = [Modify::Put { cf: Cf::Lock, key: key::encode(b"k"), value }, unlock()].map(|change| {
+                capture.push(vec![change]);
+                assert_eq!(capture.step(&Store::default(), TimeStamp(5), 1000).expect("readable").rows, []);
+                capture.oldest_lock()
+            });
+            assert_eq!(oldest, [(is_log && use_async_commit).then_some(START), None]);
+        }
     }
 
     #[test]
