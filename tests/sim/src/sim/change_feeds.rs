@@ -134,7 +134,7 @@ impl ChangeFeeds {
             std::cmp::Ordering::Equal => a.range != b.range,
             order => order.is_lt(),
         };
-        assert!(changes.is_sorted_by(is_in_order), "a feed is out of order");
+        assert_eq!(changes.array_windows().find(|[a, b]| !is_in_order(a, b)), None, "a feed is out of order");
         let entry =
             |change: &Change| (change.key.clone(), if is_raw { 0 } else { change.commit_ts }, change.value.clone());
         let (received, expected) = (changes.iter().map(entry).collect(), self.expected.borrow());
@@ -175,6 +175,7 @@ pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) 
         while end.is_none_or(|end| feed.resolved() < end) {
             match feed.next().await {
                 Err(error) if has_lost_records() && error.to_string().contains("no longer knows") => {
+                    changes.retain(|change: &Change| change.commit_ts <= feed.resolved());
                     (feed, end) = (open(feed.resolved()), None);
                 }
                 next => {
@@ -189,7 +190,12 @@ pub(super) fn subscriber(history: Rc<History>, range: KeyRange, mut prng: Prng) 
                 _ if history.feeds.is_ending.get() => {
                     (feed.lock_policy, end) = (LockPolicy::Force, client.timestamp().await.ok())
                 }
-                0 => feed = open(feed.resolved()),
+                0 => {
+                    tracing::debug!(%range, resolved = feed.resolved(), "a feed restarts");
+                    // The changes of one timestamp may come in several batches, and the new feed repeats them all.
+                    changes.retain(|change: &Change| change.commit_ts <= feed.resolved());
+                    feed = open(feed.resolved());
+                }
                 1 => executor::sleep(Duration::from_millis(prng.below(2000))).await,
                 _ => {}
             }

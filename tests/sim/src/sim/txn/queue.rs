@@ -140,6 +140,7 @@ impl Queue {
             self.put(self.client.below(KEYS), false).await;
             join(self.trim(), join_all((0..KEYS).filter(|_| self.client.one_in(2)).map(race))).await;
             let (ts, contents) = self.observe().await;
+            tracing::debug!(ts, ?contents, "a queue has a moment");
             self.history.feeds.expect_contents(self.range(), ts, contents.clone());
             moments.push((ts, contents));
         }
@@ -151,11 +152,24 @@ impl Queue {
     async fn observe(&self) -> (u64, Contents) {
         loop {
             let (before, ts) = (self.scan().await, self.timestamp().await);
-            executor::sleep(if self.mode == Mode::Raw { RAW_MARGIN } else { Duration::ZERO }).await;
+            match self.mode {
+                Mode::Raw => executor::sleep(RAW_MARGIN).await,
+                Mode::Txn => self.wait_for_deletes(ts).await,
+            }
             if self.scan().await == before {
                 return (ts, before);
             }
         }
+    }
+
+    /// A range delete takes its timestamp before it is applied. Reads do not wait for it, but commands do, even idle ones.
+    async fn wait_for_deletes(&self, start_version: u64) {
+        let wait = async |key: Bytes| {
+            let request =
+                kv::PessimisticRollbackRequest { start_version, keys: vec![key.clone()], ..Default::default() };
+            self.retry(async || self.client.send_once(&key, &request, None, false).await).await;
+        };
+        join_all((0..KEYS).map(|number| wait(self.key(number)))).await;
     }
 
     async fn scan(&self) -> Contents {
