@@ -92,7 +92,7 @@ fn run_node(
     let (listen, status_listen) = config.listen_addresses()?;
     // Epoll's timers count whole milliseconds, which would hold writes for too long.
     if io.kind == executor::IoKind::Epoll {
-        sizing.shard.round_spacing.interval_max = Duration::ZERO;
+        sizing.shard.rounds.interval_max = Duration::ZERO;
     }
     let reload = args.common.config.is_some().then(|| {
         let args = args.clone();

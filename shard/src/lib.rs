@@ -91,7 +91,7 @@ pub use state::taps::AppliedWrite;
 pub use state::write::PendingWrite;
 pub use types::compare_config::CompareConfig;
 pub use types::config::{
-    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundSpacing, ShardConfig,
+    ApiMode, GcConfig, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundConfig, ShardConfig,
     SnapshotConfig, TestConfig,
 };
 pub use types::error::{CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError};

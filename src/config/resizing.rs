@@ -73,10 +73,10 @@ impl Sizing {
 }
 
 fn changed_shard(start: &ShardConfig, wanted: &ShardConfig) -> ShardConfig {
-    let mut round_spacing = start.round_spacing;
+    let mut rounds = start.rounds;
     // A fixed limit replaces the spacing.
     if wanted.log_writes_per_second != 0 {
-        round_spacing.interval_max = Duration::ZERO;
+        rounds.interval_max = Duration::ZERO;
     }
     ShardConfig {
         region_max_bytes: wanted.region_max_bytes,
@@ -87,7 +87,7 @@ fn changed_shard(start: &ShardConfig, wanted: &ShardConfig) -> ShardConfig {
         batch_split_limit: wanted.batch_split_limit,
         load_split: wanted.load_split,
         log_writes_per_second: wanted.log_writes_per_second,
-        round_spacing,
+        rounds,
         background_bytes_per_second: wanted.background_bytes_per_second,
         advance_ts_interval: wanted.advance_ts_interval,
         gc: wanted.gc,

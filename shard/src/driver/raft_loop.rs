@@ -28,7 +28,7 @@ use crate::consistency::verdicts::tick_verdicts;
 use crate::context::ShardEvent;
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::overtake::Overtaker;
-use crate::driver::pacing::Pacer;
+use crate::driver::regulator::Regulator;
 use crate::driver::sst_gate::{SstGate, SstOp};
 use crate::import::ingest::{finish_import, import_flushed, resume_imported, step_verified};
 use crate::lifecycle::event::{
@@ -63,7 +63,7 @@ pub(crate) struct RaftLoop {
     shard: Rc<Shard>,
     log: LogWriter,
     ready: ReadyBatch,
-    pacer: Pacer,
+    regulator: Regulator,
     overtaker: Overtaker,
     flusher: Flusher,
     gate: SstGate,
@@ -83,7 +83,7 @@ impl RaftLoop {
             shard: shard.clone(),
             log,
             ready,
-            pacer: Pacer::new(shard.ctx.config.round_spacing),
+            regulator: Regulator::new(shard.ctx.config.rounds),
             overtaker: Overtaker::new(ahead_of),
             flusher,
             gate,
@@ -175,7 +175,7 @@ impl RaftLoop {
         if !(1..ctx.config.shared_entry_bytes()).contains(&inbox.bytes()) {
             return None;
         }
-        self.pacer.held_until(executor::now(), |region, index| {
+        self.regulator.held_until(executor::now(), |region, index| {
             peers.borrow().get(&region).is_some_and(|peer| peer.is_leader() && peer.raft.committed() < index)
         })
     }
@@ -191,8 +191,8 @@ impl RaftLoop {
                 let writes = replies.count();
                 step_propose(shard, region, body, replies, ready);
                 if let Some(peer) = shard.peers.borrow().get(&region) {
-                    self.pacer.set_spacing(shard.ctx.settings().round_spacing);
-                    self.pacer.on_proposed(region, peer.raft.last_index(), writes, executor::now());
+                    self.regulator.set_spacing(shard.ctx.settings().rounds);
+                    self.regulator.on_proposed(region, peer.raft.last_index(), writes, executor::now());
                 }
             }
             Input::Barrier { reply } => self.barriers.push(reply),

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use base::Instant;
 
-use crate::types::RoundSpacing;
+use crate::types::RoundConfig;
 
 const INTERVAL_PER_LOG_WRITE: u32 = 3;
 /// Long enough that a pause of the host hardly changes the rate.
@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_secs(16);
 
 #[derive(Default)]
 pub(super) struct Spacer {
-    config: RoundSpacing,
+    config: RoundConfig,
     window: Load,
     /// Whether the last window was busy. The first busy one may have begun before its load.
     was_busy: bool,
@@ -65,7 +65,7 @@ impl Load {
 }
 
 impl Spacer {
-    pub(super) fn new(config: RoundSpacing) -> Spacer {
+    pub(super) fn new(config: RoundConfig) -> Spacer {
         Spacer { config, ..Spacer::default() }
     }
 
@@ -188,9 +188,9 @@ mod tests {
 
     #[test]
     fn clients_that_wait_for_their_responses_keep_their_throughput() {
-        let off = RoundSpacing { interval_max: Duration::ZERO, ..RoundSpacing::default() };
+        let off = RoundConfig { interval_max: Duration::ZERO, ..RoundConfig::default() };
         for count in [4, 8, 16, 64] {
-            let [free, spaced] = [off, RoundSpacing::default()]
+            let [free, spaced] = [off, RoundConfig::default()]
                 .map(|config| run(&mut Spacer::new(config), 0, Clients::Closed(count), 300));
             assert!(free.held_max == 0 && spaced.held_max > 0, "{count} clients");
             assert!(spaced.writes * 100 >= free.writes * 98, "{count} clients: {spaced:?}, and {free:?} without");

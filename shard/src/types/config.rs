@@ -95,7 +95,7 @@ pub struct ShardConfig {
     /// The node's limit on small log writes (`basalt.log-writes-per-second`). 0 follows the disk.
     pub log_writes_per_second: u64,
     /// How a busy shard spaces its replication rounds.
-    pub round_spacing: RoundSpacing,
+    pub rounds: RoundConfig,
     /// The upper limit of the node's disk budget (`basalt.background-io-max-bytes-per-sec`); 0 means none.
     pub background_bytes_per_second: u64,
     /// How long leaders wait for their own log write before they go on with their followers alone. A healthy
@@ -258,7 +258,7 @@ impl SnapshotConfig {
 
 /// How a busy shard spaces its replication rounds.
 #[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
-pub struct RoundSpacing {
+pub struct RoundConfig {
     /// The longest interval between the starts of two rounds. Zero turns the spacing off. The default keeps the
     /// wait that it adds to a write below a millisecond.
     #[default(Duration::from_micros(800))]

@@ -19,7 +19,7 @@ pub(crate) mod report;
 pub(crate) mod tombstone;
 
 pub(crate) use config::{
-    ApiMode, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundSpacing, ShardConfig,
+    ApiMode, MaintenanceConfig, MessageFaults, PendingLimits, PessimisticConfig, RoundConfig, ShardConfig,
 };
 pub(crate) use error::{
     CoordinatorError, MigrationError, RegionError, ShardFailure, TaskError, busy, engine_failed, flashback_error,

@@ -29,7 +29,7 @@ impl RaftLoop {
         self.log.append_all(&mut self.ready)?;
         let waiting = self.ready.waiting();
         self.await_log(false).await?;
-        self.pacer.on_logged(self.log.written_at());
+        self.regulator.on_logged(self.log.written_at());
         Ok(self.ready.take_unlogged(waiting))
     }
 

@@ -130,6 +130,6 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     shard.delayed_apply_bytes = pick(prng, [0, 1000, 64 << 10]);
     shard.lock_index_bytes = pick(prng, [500, 1 << 20, 1 << 20]);
     // The workloads are too light for the default.
-    shard.round_spacing.writes_min = pick(prng, [0, 4]);
-    shard.round_spacing.interval_max = Duration::from_micros(pick(prng, [800, 5000]));
+    shard.rounds.writes_min = pick(prng, [0, 4]);
+    shard.rounds.interval_max = Duration::from_micros(pick(prng, [800, 5000]));
 }

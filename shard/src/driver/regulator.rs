@@ -14,7 +14,7 @@ use std::time::Duration;
 use base::{Instant, RegionId};
 
 use crate::driver::spacing::Spacer;
-use crate::types::RoundSpacing;
+use crate::types::RoundConfig;
 
 /// After a round's log write, new writes wait at most this many times as long as that took.
 const WAIT_PER_LOG_WRITE: u32 = 2;
@@ -24,7 +24,7 @@ const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The last replication round of a shard.
 #[derive(Default)]
-pub(crate) struct Pacer {
+pub(crate) struct Regulator {
     spacer: Spacer,
     round: Round,
     /// The region and index of each entry that the round has proposed.
@@ -41,13 +41,13 @@ enum Round {
     Replicating { next: Instant, until: Instant },
 }
 
-impl Pacer {
-    pub(crate) fn new(spacing: RoundSpacing) -> Pacer {
-        Pacer { spacer: Spacer::new(spacing), ..Pacer::default() }
+impl Regulator {
+    pub(crate) fn new(spacing: RoundConfig) -> Regulator {
+        Regulator { spacer: Spacer::new(spacing), ..Regulator::default() }
     }
 
     /// Follows a change of the settings.
-    pub(crate) fn set_spacing(&mut self, spacing: RoundSpacing) {
+    pub(crate) fn set_spacing(&mut self, spacing: RoundConfig) {
         if spacing.interval_max != self.spacer.interval_max() {
             self.spacer = Spacer::new(spacing);
         }
@@ -96,50 +96,50 @@ mod tests {
         Instant::default() + Duration::from_micros(micros)
     }
 
-    /// Returns a pacer whose round has proposed to regions 1 and 2 at time 0, and was logged at `logged_micros`.
-    fn replicating(logged_micros: u64) -> Pacer {
-        let mut pacer = Pacer::default();
-        pacer.on_proposed(RegionId(1), 10, 1, micros(0));
-        pacer.on_proposed(RegionId(2), 20, 1, micros(0));
-        pacer.on_logged(micros(logged_micros));
-        pacer
+    /// Returns a regulator whose round has proposed to regions 1 and 2 at time 0, and was logged at `logged_micros`.
+    fn replicating(logged_micros: u64) -> Regulator {
+        let mut regulator = Regulator::default();
+        regulator.on_proposed(RegionId(1), 10, 1, micros(0));
+        regulator.on_proposed(RegionId(2), 20, 1, micros(0));
+        regulator.on_logged(micros(logged_micros));
+        regulator
     }
 
     #[test]
     fn writes_wait_only_while_no_entry_of_the_round_is_committed() {
-        assert_eq!(Pacer::default().held_until(micros(0), |_, _| true), None, "an idle shard");
-        let mut pacer = replicating(100);
-        assert_eq!(pacer.held_until(micros(150), |_, _| true), Some(micros(300)));
-        assert_eq!(pacer.held_until(micros(150), |region, index| (region, index) != (RegionId(2), 20)), None);
+        assert_eq!(Regulator::default().held_until(micros(0), |_, _| true), None, "an idle shard");
+        let mut regulator = replicating(100);
+        assert_eq!(regulator.held_until(micros(150), |_, _| true), Some(micros(300)));
+        assert_eq!(regulator.held_until(micros(150), |region, index| (region, index) != (RegionId(2), 20)), None);
     }
 
     #[test]
     fn wait_is_bounded_by_the_log_write_and_by_the_maximum() {
         for (logged, until) in [(100, 300), (50_000, 52_000)] {
-            let mut pacer = replicating(logged);
+            let mut regulator = replicating(logged);
             // A later log write, for a follower on the same shard, does not extend the wait.
-            pacer.on_logged(micros(until - 1));
-            assert_eq!(pacer.held_until(micros(until - 1), |_, _| true), Some(micros(until)));
-            assert_eq!(pacer.held_until(micros(until), |_, _| true), None);
+            regulator.on_logged(micros(until - 1));
+            assert_eq!(regulator.held_until(micros(until - 1), |_, _| true), Some(micros(until)));
+            assert_eq!(regulator.held_until(micros(until), |_, _| true), None);
         }
     }
 
     #[test]
     fn writes_wait_for_the_next_round_of_a_busy_shard_although_the_last_is_committed() {
-        let mut pacer = Pacer::default();
+        let mut regulator = Regulator::default();
         for start in (0..600_000).step_by(1000) {
-            (1..=2).for_each(|region| pacer.on_proposed(RegionId(region), start, 5, micros(start)));
-            pacer.on_logged(micros(start + 200));
+            (1..=2).for_each(|region| regulator.on_proposed(RegionId(region), start, 5, micros(start)));
+            regulator.on_logged(micros(start + 200));
         }
-        assert_eq!(pacer.held_until(micros(599_300), |_, _| false), Some(micros(599_600)));
-        assert_eq!(pacer.held_until(micros(599_600), |_, _| false), None);
+        assert_eq!(regulator.held_until(micros(599_300), |_, _| false), Some(micros(599_600)));
+        assert_eq!(regulator.held_until(micros(599_600), |_, _| false), None);
     }
 
     #[test]
     fn new_round_forgets_the_entries_of_the_last() {
-        let mut pacer = replicating(100);
-        pacer.on_proposed(RegionId(1), 11, 1, micros(200));
-        pacer.on_logged(micros(300));
-        assert_eq!(pacer.held_until(micros(300), |_, index| index == 11), Some(micros(500)));
+        let mut regulator = replicating(100);
+        regulator.on_proposed(RegionId(1), 11, 1, micros(200));
+        regulator.on_logged(micros(300));
+        assert_eq!(regulator.held_until(micros(300), |_, index| index == 11), Some(micros(500)));
     }
 }
