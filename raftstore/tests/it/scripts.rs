@@ -15,6 +15,7 @@ use raftstore::eraftpb::ConfChangeV2;
 use raftstore::membership::{change_peers, to_conf_change};
 use raftstore::split::split_region;
 use raftstore::{Input, RaftConfig, flashback, merge};
+use script_runner::Args;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -30,36 +31,6 @@ struct World {
     config: RaftConfig,
     /// The regions of metadata scripts, by name.
     regions: BTreeMap<String, Region>,
-}
-
-/// The arguments of a command: `name a b key=value`.
-struct Args<'a> {
-    positional: Vec<&'a str>,
-    named: BTreeMap<&'a str, &'a str>,
-}
-
-impl<'a> Args<'a> {
-    fn parse(line: &'a str) -> Args<'a> {
-        let (named, plain) = line.split_whitespace().partition::<Vec<_>, _>(|word| word.contains('='));
-        let named = named.into_iter().filter_map(|word| word.split_once('='));
-        Args { positional: plain, named: named.collect() }
-    }
-
-    fn number(&self, at: usize) -> u64 {
-        self.positional[at].parse().expect("a number")
-    }
-
-    fn named(&self, name: &str) -> Option<u64> {
-        self.named.get(name).map(|value| value.parse().expect("a number"))
-    }
-
-    fn list(&self, name: &str) -> Vec<&'a str> {
-        self.named.get(name).map_or(Vec::new(), |value| value.split(',').collect())
-    }
-
-    fn numbers(&self, name: &str) -> Vec<u64> {
-        self.list(name).iter().map(|word| word.parse().expect("a number")).collect()
-    }
 }
 
 impl script_runner::World for World {

@@ -5,6 +5,7 @@
 //!
 //! `REWRITE=1` writes the actual output into the files. Review the diff before committing it.
 
+use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
@@ -15,6 +16,43 @@ pub trait World: Default {
     /// # Panics
     /// If the command is unknown.
     fn command(&mut self, line: &str, out: &mut String);
+}
+
+/// The words of a command: `name a b key=value`. Its methods panic at a word that should be a number.
+pub struct Args<'a> {
+    /// The name, and the other words without `=`.
+    pub positional: Vec<&'a str>,
+    /// The values by their keys.
+    pub named: BTreeMap<&'a str, &'a str>,
+}
+
+impl<'a> Args<'a> {
+    /// Splits a line at its spaces.
+    pub fn parse(line: &'a str) -> Args<'a> {
+        let (named, plain) = line.split_whitespace().partition::<Vec<_>, _>(|word| word.contains('='));
+        let named = named.into_iter().filter_map(|word| word.split_once('='));
+        Args { positional: plain, named: named.collect() }
+    }
+
+    /// Returns the positional word `at`.
+    pub fn number(&self, at: usize) -> u64 {
+        self.positional[at].parse().expect("a number")
+    }
+
+    /// Returns the value of a key.
+    pub fn named(&self, name: &str) -> Option<u64> {
+        self.named.get(name).map(|value| value.parse().expect("a number"))
+    }
+
+    /// Returns the comma-separated values of a key.
+    pub fn list(&self, name: &str) -> Vec<&'a str> {
+        self.named.get(name).map_or(Vec::new(), |value| value.split(',').collect())
+    }
+
+    /// Like [`list`](Self::list), for numbers.
+    pub fn numbers(&self, name: &str) -> Vec<u64> {
+        self.list(name).iter().map(|word| word.parse().expect("a number")).collect()
+    }
 }
 
 /// Runs all scripts in `dir`, sorted by name.
