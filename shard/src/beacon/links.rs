@@ -173,3 +173,13 @@ impl Links {
         self.stores.iter().filter(|(_, link)| link.incarnation != 0).map(|(store, link)| (*store, link.disk_usage))
     }
 }
+
+#[cfg(test)]
+impl Links {
+    /// Gives `store` one shard, whose beacons have stopped unless it `is_live`.
+    pub(crate) fn set_store(&mut self, store: StoreId, incarnation: u64, is_live: bool) {
+        let (session, silent_rounds) = (Session { incarnation, number: 0 }, if is_live { 0 } else { u32::MAX });
+        let shards = vec![RemoteShard { session, silent_rounds, is_live, ..RemoteShard::default() }];
+        self.stores.insert(store, Link { incarnation, shards, shard_count: 1, ..Link::default() });
+    }
+}

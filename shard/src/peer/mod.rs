@@ -25,6 +25,8 @@ pub(crate) mod quorum;
 pub(crate) mod repair;
 mod replicas;
 pub(crate) mod report;
+#[cfg(test)]
+mod scripts;
 mod sparse;
 pub(crate) mod state;
 pub(crate) mod stats;
