@@ -3,8 +3,6 @@
 //! Queues, memtables and network limits keep their sizes. The caches can therefore take only what those have left of the
 //! memory budget, and the memory that a smaller cache frees goes to nothing else.
 
-use std::time::Duration;
-
 use anyhow::{Result, ensure};
 use server::{CdcConfig, EngineSettings, LogBackupConfig, NodeSettings, ServiceConfig};
 use shard::ShardConfig;
@@ -73,11 +71,6 @@ impl Sizing {
 }
 
 fn changed_shard(start: &ShardConfig, wanted: &ShardConfig) -> ShardConfig {
-    let mut rounds = start.rounds;
-    // A fixed limit replaces the spacing.
-    if wanted.log_writes_per_second != 0 {
-        rounds.interval_max = Duration::ZERO;
-    }
     ShardConfig {
         region_max_bytes: wanted.region_max_bytes,
         region_split_bytes: wanted.region_split_bytes,
@@ -87,7 +80,6 @@ fn changed_shard(start: &ShardConfig, wanted: &ShardConfig) -> ShardConfig {
         batch_split_limit: wanted.batch_split_limit,
         load_split: wanted.load_split,
         log_writes_per_second: wanted.log_writes_per_second,
-        rounds,
         background_bytes_per_second: wanted.background_bytes_per_second,
         advance_ts_interval: wanted.advance_ts_interval,
         gc: wanted.gc,

@@ -191,7 +191,6 @@ impl RaftLoop {
                 let writes = replies.count();
                 step_propose(shard, region, body, replies, ready);
                 if let Some(peer) = shard.peers.borrow().get(&region) {
-                    self.regulator.set_spacing(shard.ctx.settings().rounds);
                     self.regulator.on_proposed(region, peer.raft.last_index(), writes, executor::now());
                 }
             }

@@ -69,10 +69,6 @@ impl Spacer {
         Spacer { config, ..Spacer::default() }
     }
 
-    pub(super) fn interval_max(&self) -> Duration {
-        self.config.interval_max
-    }
-
     /// Records a round whose log write `took` until `now`. Returns how long after its start the next one may start.
     pub(super) fn on_round(&mut self, writes: u32, took: Duration, now: Instant) -> Duration {
         self.window.add(writes, took);

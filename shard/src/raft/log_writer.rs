@@ -150,15 +150,6 @@ impl LogWriter {
         })
     }
 
-    /// Takes a write from the node's budget for the entries of `ready`. Returns when it may start, unless that is now.
-    pub(crate) fn reserve_write(&self, ready: &ReadyBatch) -> Option<Instant> {
-        let ctx = &self.shard.ctx;
-        let is_small = (1..=SMALL_WRITE_BYTES).contains(&ready.entry_bytes());
-        let rate = ctx.settings().log_writes_per_second;
-        let start = is_small.then(|| ctx.resources.log_budget.reserve(executor::now(), rate))?;
-        start.inspect(|_| add(&ctx.metrics.log_waits_total, 1))
-    }
-
     /// Returns whether [`sync`](Self::sync) has records to write.
     pub(crate) fn has_pending(&self) -> bool {
         self.log.pending_bytes() > 0

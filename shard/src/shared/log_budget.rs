@@ -63,7 +63,7 @@ struct Window {
 }
 
 impl LogBudget {
-    /// Returns when a write may start, unless that is now. A `fixed_rate` other than 0 replaces the automatic limit.
+    /// Returns when a write may start, if there is a limit. A `fixed_rate` other than 0 replaces the automatic limit.
     pub(crate) fn reserve(&self, now: Instant, fixed_rate: u64) -> Option<Instant> {
         let automatic =
             || (now.0 < self.limited_until.load(Ordering::Relaxed)).then(|| self.interval.load(Ordering::Relaxed));
@@ -71,7 +71,7 @@ impl LogBudget {
         let start = |next: u64| next.clamp(now.0, (now + WAIT_MAX).0);
         let next =
             self.next_write.try_update(Ordering::Relaxed, Ordering::Relaxed, |next| Some(start(next) + interval));
-        next.ok().map(|next| Instant(start(next))).filter(|start| *start > now)
+        next.ok().map(|next| Instant(start(next)))
     }
 
     /// Records a small write that has ended `now`. Its core has worked for `busy` of that time, which may have delayed

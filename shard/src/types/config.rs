@@ -94,7 +94,7 @@ pub struct ShardConfig {
     pub raft_connections: usize,
     /// The node's limit on small log writes (`basalt.log-writes-per-second`). 0 follows the disk.
     pub log_writes_per_second: u64,
-    /// How a busy shard spaces its replication rounds.
+    /// How long writes wait for the next replication round.
     pub rounds: RoundConfig,
     /// The upper limit of the node's disk budget (`basalt.background-io-max-bytes-per-sec`); 0 means none.
     pub background_bytes_per_second: u64,
@@ -256,9 +256,13 @@ impl SnapshotConfig {
     }
 }
 
-/// How a busy shard spaces its replication rounds.
+/// How long writes wait for a shard's next replication round.
 #[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
 pub struct RoundConfig {
+    /// The longest wait for the commit of the last round, after its log write. The default covers followers in the same
+    /// zone; rounds to more distant ones overlap.
+    #[default(Duration::from_millis(2))]
+    pub wait_max: Duration,
     /// The longest interval between the starts of two rounds. Zero turns the spacing off. The default keeps the
     /// wait that it adds to a write below a millisecond.
     #[default(Duration::from_micros(800))]

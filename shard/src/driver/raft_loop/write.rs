@@ -11,7 +11,7 @@ use super::RaftLoop;
 use crate::driver::apply_pass::ApplyPass;
 use crate::driver::overtake::Overtaker;
 use crate::raft::collect_effects;
-use crate::types::{InjectedBug, ShardFailure, Unlogged};
+use crate::types::{InjectedBug, ShardFailure, Unlogged, add};
 
 /// The time between two steps that overtake a log write. Writes that arrive within it share their messages.
 const OVERTAKE_INTERVAL: Duration = Duration::from_millis(1);
@@ -20,7 +20,10 @@ impl RaftLoop {
     /// Makes the records durable, and applies committed data writes meanwhile. Returns the records that have arisen
     /// since the write began.
     pub(super) async fn write_log(&mut self) -> Result<Option<Unlogged>, ShardFailure> {
-        if let Some(start) = self.log.reserve_write(&self.ready) {
+        let (ctx, now) = (&self.shard.ctx, executor::now());
+        let reserve = || ctx.resources.log_budget.reserve(now, ctx.settings().log_writes_per_second);
+        if let Some(start) = self.regulator.log_write_start(self.ready.entry_bytes(), now, reserve) {
+            add(&ctx.metrics.log_waits_total, 1);
             self.apply_committed().await?;
             executor::sleep_until(start).await;
             self.step_routine().await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use executor::{LogFile, LogSync};
-use shard::stored_peers;
+use shard::{RoundConfig, stored_peers};
 
 use super::cluster::{Cluster, RECOVERY_LIMIT};
 use super::hibernation_scenarios::SETTLE;
@@ -81,6 +81,26 @@ impl Cluster {
         self.run_for(Duration::from_millis(500));
         latencies.take();
         latencies
+    }
+
+    /// Each of `clients` pauses for `pause` between its puts. Returns the log writes of all nodes in one second, and the
+    /// sorted latencies of that second's puts.
+    pub fn count_log_writes(
+        mut self,
+        cores: usize,
+        rounds: RoundConfig,
+        (clients, pause): (usize, Duration),
+    ) -> (u64, Vec<Duration>) {
+        self.nodes.iter_mut().for_each(|node| node.config.shard.rounds = rounds);
+        let keys = Vec::from_iter(self.start_with_cores(cores).into_iter().cycle().take(clients));
+        let latencies = self.keep_writing(&keys, pause, RECOVERY_LIMIT);
+        // A spacing begins after two busy windows.
+        self.run_for(Duration::from_millis(500));
+        let (before, _) = (self.shard_metric("log_commits_total"), latencies.take());
+        self.run_for(Duration::from_secs(1));
+        let mut latencies = latencies.take();
+        latencies.sort_unstable();
+        (self.shard_metric("log_commits_total") - before, latencies)
     }
 
     /// 16 shards write to a disk of 3,000 operations per second, beside two readers. Returns the reads per second.

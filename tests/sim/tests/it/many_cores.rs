@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use basalt_tests::sim::{Activity, Cluster, Focus, Plan};
+use shard::RoundConfig;
 
 fn cluster(seed: u64, nodes: usize) -> Cluster {
     Cluster::new(seed, Plan { nodes, focus: Focus::FaultFree, ..Plan::default() })
@@ -75,4 +76,18 @@ fn the_busy_regions_of_a_hung_core_fail_over_within_a_second() {
 #[test]
 fn a_core_that_is_late_for_a_shutdown_still_transfers_its_leaders() {
     assert_failover(0..4, Activity::Shutdown);
+}
+
+#[test]
+fn the_spacing_saves_log_writes_of_one_busy_shard_and_leaves_sixteen_alone() {
+    let unspaced = RoundConfig { interval_max: Duration::ZERO, ..RoundConfig::default() };
+    let [one, sixteen] = [1, 16].map(|cores| {
+        [unspaced, RoundConfig::default()].map(|rounds| {
+            let (writes, puts) = cluster(1, 3).count_log_writes(cores, rounds, (128, Duration::from_millis(10)));
+            (writes as f64 / puts.len() as f64, puts[puts.len() / 2])
+        })
+    });
+    println!("log writes per put, and the median: {one:?} with one shard, {sixteen:?} with 16");
+    assert!(one[1].0 < 0.9 * one[0].0);
+    assert_eq!(sixteen[0], sixteen[1]);
 }
