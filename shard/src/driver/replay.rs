@@ -177,24 +177,32 @@ pub(crate) async fn load_shard<'a>(
     Ok(Loaded { log, replay, lifecycle, last_logged, corruption, ahead_of })
 }
 
-/// Returns a region that neither the engine nor the log can restore. The log drops only what the engine has flushed.
+/// Returns a region that neither the engine nor the log can restore. The log drops only what the engine has flushed, or
+/// what an event has replaced.
 fn find_outdated(
     engine: &EngineState,
     logged: &BTreeMap<RegionId, RecoveredPeer>,
-    last_starts: &BTreeMap<RegionId, u64>,
+    last_starts: &BTreeMap<RegionId, LogStart>,
 ) -> Option<RegionId> {
     logged.iter().find_map(|(region, log)| {
         let applied = engine.peers.get(region).filter(|(peer, _)| *peer == log.peer).map_or(0, |(_, index)| *index);
-        (applied < log.truncated.index && !log.is_corrupt && !last_starts.contains_key(region)).then_some(*region)
+        let restored = applied.max(last_starts.get(region).map_or(0, |start| start.index));
+        (restored < log.truncated.index && !log.is_corrupt).then_some(*region)
     })
 }
 
+/// An event that restarts a region's log after `index`.
+pub(super) struct LogStart {
+    event: u64,
+    index: u64,
+}
+
 /// Returns the last event that restarts each region's log.
-fn last_log_starts(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, u64> {
+fn last_log_starts(lifecycle: &[Lifecycle]) -> BTreeMap<RegionId, LogStart> {
     let effects = lifecycle.iter().flat_map(|event| event.effects.iter().map(|effect| (event.event, effect)));
     effects
         .filter_map(|(event, effect)| match effect {
-            LogEffect::Start { region, .. } => Some((*region, event)),
+            LogEffect::Start { region, truncated, .. } => Some((*region, LogStart { event, index: truncated.index })),
             LogEffect::End { .. } => None,
         })
         .collect()
@@ -211,7 +219,7 @@ pub(crate) struct Replay<'a> {
     /// What the log holds for each region, until `attach_log` gives it to the region's peer.
     pub(super) logged: BTreeMap<RegionId, RecoveredPeer>,
     /// The last event that restarts each region's log. The logged entries belong to the peer that it created.
-    pub(super) last_starts: BTreeMap<RegionId, u64>,
+    pub(super) last_starts: BTreeMap<RegionId, LogStart>,
     /// The last event whose effects are in the engine.
     pub(super) last_event: u64,
     /// The number of replayed entries.
@@ -259,7 +267,7 @@ impl Replay<'_> {
     /// Pairs `meta`, as of `event` (0 for the engine's state), with its log, unless a later event restarts that log.
     fn attach_log(&mut self, meta: PeerMeta, event: u64) -> RecoveringPeer {
         let region = meta.region_id();
-        let later = self.last_starts.get(&region).is_some_and(|last| *last > event);
+        let later = self.last_starts.get(&region).is_some_and(|last| last.event > event);
         let logged = if later { None } else { self.logged.remove(&region) };
         RecoveringPeer::new(meta, logged)
     }
@@ -500,7 +508,8 @@ impl Replay<'_> {
     /// have written them in one batch and the event's number in the next, with a flush in between.
     fn attach_child_logs(&mut self, split: &SplitRecord, event: u64) {
         for region in split.regions.iter().map(|region| RegionId(region.id)) {
-            let lacks_log = self.last_starts.get(&region) == Some(&event) && self.logged.contains_key(&region);
+            let lacks_log = self.last_starts.get(&region).is_some_and(|last| last.event == event)
+                && self.logged.contains_key(&region);
             if lacks_log && let Some(child) = self.peers.remove(&region) {
                 self.add_children(vec![child.meta], event);
             }
@@ -550,5 +559,34 @@ impl Replay<'_> {
 
     fn engine_failed(&self, why: String) -> OpenError {
         OpenError::Engine { shard: self.shard, why }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base::PeerId;
+    use raftlog::Position;
+
+    use super::*;
+
+    #[test]
+    fn an_event_restores_a_peer_only_up_to_its_own_index() {
+        let (region, peer, truncated) = (RegionId(4), PeerId(10), Position { index: 361, term: 14 });
+        let log =
+            RecoveredPeer { peer, hard_state: None, truncated, first_index: 362, entries: vec![], is_corrupt: false };
+        let logged = BTreeMap::from([(region, log)]);
+        for (applied, start, is_outdated) in [
+            (None, None, true),
+            (None, Some(17), true),
+            (Some(360), Some(17), true),
+            (None, Some(361), false),
+            (Some(17), Some(361), false),
+            (Some(361), Some(17), false),
+        ] {
+            let peers = applied.map(|index| (region, (peer, index))).into_iter().collect();
+            let starts = start.map(|index| (region, LogStart { event: 1, index })).into_iter().collect();
+            let found = find_outdated(&EngineState { peers, last_event: 0, ahead_of: None }, &logged, &starts);
+            assert_eq!(found, is_outdated.then_some(region), "applied {applied:?}, started at {start:?}");
+        }
     }
 }
