@@ -1,22 +1,40 @@
 //! Mixed runs in CI, and the tools of a campaign.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::Path;
 
 use basalt_tests::sim::mixed::{Coverage, Mix, RARE_STATES, Switch};
 use basalt_tests::sim::{Fault, Feature};
 
-/// The seeds that `make test` runs.
-const FIRST_SEEDS: u64 = 10;
+fn assert_seeds_pass(seeds: Range<u64>) {
+    seeds.map(Mix::draw).for_each(|mix| assert_eq!(mix.run().err(), None, "{mix:?}"));
+}
 
+/// The seeds that `make test` runs.
 #[test]
 fn first_seeds_pass() {
-    (0..FIRST_SEEDS).map(Mix::draw).for_each(|mix| assert_eq!(mix.run().err(), None, "{mix:?}"));
+    assert_seeds_pass(0..10);
+}
+
+/// One test for all other seeds would come close to its timeout, since the simulator runs at a low priority.
+#[test]
+fn seeds_10_to_39_pass() {
+    assert_seeds_pass(10..40);
 }
 
 #[test]
-fn constant_seeds_pass_with_every_feature() {
-    (FIRST_SEEDS..100).map(Mix::draw).for_each(|mix| assert_eq!(mix.run().err(), None, "{mix:?}"));
+fn seeds_40_to_69_pass() {
+    assert_seeds_pass(40..70);
+}
+
+#[test]
+fn seeds_70_to_99_pass() {
+    assert_seeds_pass(70..100);
+}
+
+#[test]
+fn the_constant_seeds_have_every_feature() {
     let features: BTreeSet<_> = (0..100).flat_map(|seed| Mix::draw(seed).features.iter()).collect();
     assert_eq!(features, Feature::all().collect());
 }
