@@ -15,6 +15,9 @@ use crate::sim::{Cluster, Feature};
 const DAY: Duration = Duration::from_hours(24);
 /// How far all clocks move to end the short TTLs.
 const EXPIRY_STEP: Duration = Duration::from_hours(1);
+/// Until the next beacon, other nodes count a corrected clock as wrong. The next wrong one would then make two at once,
+/// which are a majority while a store is down.
+const BEACON_WAIT: Duration = Duration::from_secs(1);
 /// How long before the end of a pause a client starts its read, and how long it waits for a response.
 const READ_LEAD: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,6 +53,7 @@ impl Cluster {
     /// Corrects the clock, and checks that timestamps have not followed it.
     pub(super) fn correct_clock(&self, WrongClock(machine, nanos): WrongClock) {
         self.sim.step_clock(machine, -nanos);
+        self.run_for(BEACON_WAIT);
         let lead_ms = self.fresh_timestamp().millis().saturating_sub(self.sim.unix_time(self.client).millis());
         assert!(Duration::from_millis(lead_ms) < DAY, "seed {}: timestamps are {lead_ms} ms ahead", self.seed);
     }
