@@ -85,9 +85,11 @@ impl<'a> Release<'a> {
         self.name == TIKV
     }
 
-    /// Returns the oldest release of a lower level to which the store can go back, in a cluster at `level`.
+    /// Returns the oldest release to which the store can go back, in a cluster at `level`.
     pub fn can_go_back_to(self, level: Level) -> Option<&'static str> {
-        (level < self.supported).then(|| level.release())
+        // A release need not add a level.
+        let is_later = !self.is_tikv() && !self.name.trim_start_matches("<=").starts_with(level.release());
+        (level < self.supported || (level == self.supported && is_later)).then(|| level.release())
     }
 }
 
@@ -111,5 +113,19 @@ impl ClusterLevels {
             lowest: live().map(|release| release.level).min().unwrap_or(Level::V0_2),
             supported: live().map(|release| release.supported).min().unwrap_or(Level::NEWEST),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_release_without_a_level_of_its_own_can_go_back() {
+        let back = |git_hash, level| Release::parse(git_hash).can_go_back_to(level);
+        assert_eq!(back("basalt-0.5.0+level.3.3+format.2", Level::V0_4), Some("0.4.0"));
+        assert_eq!(back("basalt-0.4.0+level.2.3+format.2", Level::V0_3), Some("0.3.0"));
+        assert_eq!(back("basalt-0.4.0-dev+level.3.3+format.2", Level::V0_4), None);
+        assert_eq!([back("", Level::V0_2), back("3f2a", Level::V0_2)], [None; 2]);
     }
 }

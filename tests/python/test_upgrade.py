@@ -43,7 +43,7 @@ def test_older_directories_are_raised_and_keep_old_stores_away(folder, start):
         ctl = Ctl(cluster.pd_address)
         assert status(ctl) == status(ctl, "finalize") == status(ctl, "hold") == ("finalized", 3, None)
         assert formats(root) == {4}
-        assert {store["can_go_back_to"] for store in ctl.json("stores") + console_stores(cluster)} == {None}
+        assert {store["can_go_back_to"] for store in ctl.json("stores") + console_stores(cluster)} == {"0.4.0"}
         old = metapb.Store(id=10**6, address="127.0.0.1:0", version="8.5.0", git_hash="basalt-0.3.0", deploy_path="/d")
         answer = cluster.pd.PutStore(pdpb.PutStoreRequest(header=cluster.header, store=old))
         assert "upgrade this node" in answer.header.error.message
