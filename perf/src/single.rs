@@ -110,6 +110,8 @@ struct Summary {
     read_percent: Option<u8>,
     in_flight: u16,
     offered_per_second: Option<f64>,
+    /// Requests of `--rate` that found no free slot until the end. The latencies include their wait.
+    unsent_requests: u64,
     seconds: f64,
     operations_per_second: f64,
     latency_micros: LatencySummary,
@@ -246,6 +248,7 @@ async fn measure(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Res
     let pace = args.rate.map_or(Pace::Closed, |rate| Pace::open(rate.into(), None, WaitMode::Sleep));
     let (load, window) =
         (driver.start(args.workload, args.in_flight.into(), pace), Duration::from_secs(args.seconds.into()));
+    load.unsent.set(Some(0));
     load.run_during(async |load| {
         args.unless_interrupted(executor::sleep(window / 4).map(Ok)).await?;
         let watcher = PauseWatcher::start()?;
@@ -260,6 +263,7 @@ async fn measure(args: &RunArgs, client: Rc<Tikv>, tls: Option<net::Tls>) -> Res
             read_percent: args.is_mixed().then_some(driver.read_percent),
             in_flight: args.in_flight,
             offered_per_second: case.offered_per_second,
+            unsent_requests: load.unsent.get().unwrap_or(0),
             seconds: case.seconds,
             operations_per_second: case.operations_per_second,
             latency_micros: case.latency,
@@ -321,11 +325,18 @@ impl Summary {
             None => "unknown: the stores' metrics lack it, or are too coarse for a run this short".to_owned(),
         };
         let warning = if self.generator_cpus >= GENERATOR_LIMIT { "; the generator limits the throughput" } else { "" };
+        let unsent = (self.unsent_requests > 0).then(|| {
+            format!(
+                "{} requests above the capacity, so the latency is a lower bound",
+                grouped(self.unsent_requests as f64)
+            )
+        });
         let mut table = Table::new(&["Workload", &self.workload], 2);
         for (name, value) in [
             ("Data", Some(data + skew)),
             ("Load", Some(load + &reads)),
             ("Throughput", Some(format!("{} operations/s", grouped(self.operations_per_second)))),
+            ("Not sent", unsent),
             ("Latency, ms", Some(latency(self.latency_micros))),
             ("Of reads", self.read_latency_micros.map(latency)),
             ("Of writes", self.write_latency_micros.map(latency)),

@@ -299,7 +299,8 @@ pub(crate) async fn call(connection: &GrpcConnection, path: &'static str, messag
             return Poll::Pending;
         }
         let response = http.calls.remove(&stream).and_then(|call| call.response.message);
-        let failed = || format!("{path}: the call returned an error status");
+        let failed =
+            || format!("{path}: the call returned an error status, as after a lost leader or a stop of its node");
         Poll::Ready(response.ok_or_else(|| anyhow!(http.closed.clone().unwrap_or_else(failed))))
     });
     response.await

@@ -22,6 +22,9 @@ use crate::load::pace::Pace;
 /// A backlog may take longer as a whole.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long after its window a load that must end on time still sends overdue requests.
+const OVERTIME: Duration = Duration::from_secs(1);
+
 /// A worker that repeats one request or one transaction.
 pub(crate) trait Worker: 'static {
     /// Runs the request or transaction once.
@@ -139,6 +142,8 @@ impl Recorder {
 pub(crate) struct Load {
     pub(crate) recorder: Rc<Recorder>,
     pub(crate) pace: Rc<Pace>,
+    /// If set, [`Load::drain`] gives up the requests that it cannot send in time, and counts them here.
+    pub(crate) unsent: Cell<Option<u64>>,
     running: Vec<Task<Result<()>>>,
 }
 
@@ -174,7 +179,7 @@ impl Load {
             })
         });
         let running = running.collect();
-        Load { recorder, pace, running }
+        Load { recorder, pace, unsent: Cell::new(None), running }
     }
 
     /// Waits for the requests in flight, which include the slowest, and then calls [`Recorder::pause`].
@@ -184,8 +189,20 @@ impl Load {
     pub(crate) async fn drain(&self) -> Result<Latency> {
         let (recorder, end) = (&self.recorder, executor::now());
         recorder.until.set(end);
+        if self.unsent.get().is_some() && executor::timeout(OVERTIME, recorder.wait_for_requests(end)).await.is_err() {
+            self.give_up_before(end);
+        }
         recorder.wait_for_requests(end).await?;
         Ok(recorder.pause())
+    }
+
+    /// Each unsent request of the window counts with the time that it has waited so far.
+    fn give_up_before(&self, end: Instant) {
+        for (due, count) in self.pace.drop_before(end).into_iter().filter(|(due, _)| *due >= self.recorder.since.get())
+        {
+            self.recorder.latency.borrow_mut().record(executor::now().since(due), count);
+            self.unsent.update(|unsent| unsent.map(|unsent| unsent + count));
+        }
     }
 
     /// Waits for at most `limit` until the present histogram has a latency, or a worker has failed.
@@ -308,6 +325,23 @@ mod tests {
         let latency = with_slow_workers(&[15, 30, 45], async |load| load.drain().await).expect("the backlog shrinks");
         assert_eq!(latency.count(), 3);
         with_slow_workers(&[15, 30, 45], Load::stop).expect("the backlog shrinks");
+    }
+
+    #[test]
+    fn a_load_above_capacity_can_end_on_time() {
+        let sim = executor::sim::Sim::new(1, Default::default());
+        let run = async {
+            let pace = Pace::open(100.0, None, pace::WaitMode::Spin);
+            let load = Load::start(vec![Slow(Duration::from_millis(100))], pace);
+            load.unsent.set(Some(0));
+            load.recorder.resume();
+            executor::sleep(Duration::from_secs(8)).await;
+            (load.drain().await.expect("no request is stuck"), load.unsent.get())
+        };
+        let node = sim.add_node("generator", [10, 0, 0, 1].into());
+        let (latency, unsent) = sim.block_on(node, run, Duration::from_secs(10)).expect("it ends on time");
+        assert_matches!((latency.count(), unsent), (800..=801, Some(700..=720)));
+        assert!(latency.quantile(0.99) > 7e6, "the unsent requests have waited longest");
     }
 
     #[test]

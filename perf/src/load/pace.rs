@@ -56,6 +56,16 @@ impl Schedule {
         self.send_time(self.operations_issued - 1)
     }
 
+    /// Takes the send times before `end`, in at most 1,000 groups. Returns the last time of each, and its size.
+    fn take_before(&mut self, end: Instant) -> Vec<(Instant, u64)> {
+        let first = self.operations_issued;
+        self.operations_issued = first.max((end.since(self.origin).as_secs_f64() * self.per_second).ceil() as u64);
+        let size = (self.operations_issued - first).div_ceil(1000).max(1);
+        let group = |start: u64| (start, size.min(self.operations_issued - start));
+        let groups = (first..self.operations_issued).step_by(size as usize).map(group);
+        groups.map(|(start, size)| (self.send_time(start + size - 1), size)).collect()
+    }
+
     /// Skips the send times that are more than `queue_timeout` in the past.
     fn skip(&mut self, now: Instant, queue_timeout: Duration) {
         while self.send_time(self.operations_issued) + queue_timeout < now {
@@ -100,6 +110,14 @@ impl Pace {
         match self {
             Pace::Closed => None,
             Pace::Open(open) => Some(open.schedule.borrow().per_second),
+        }
+    }
+
+    /// Drops the requests that were due before `end` and have found no worker. Returns their times in groups.
+    pub(crate) fn drop_before(&self, end: Instant) -> Vec<(Instant, u64)> {
+        match self {
+            Pace::Closed => Vec::new(),
+            Pace::Open(open) => open.schedule.borrow_mut().take_before(end),
         }
     }
 
