@@ -41,7 +41,7 @@ pub struct RaftConfig {
     /// Limit on the number of ReadIndex requests that wait for a quorum.
     #[default(4 << 10)]
     pub reads_max: usize,
-    /// Bytes of applied entries to cache for lagging followers. A group with one peer caches none.
+    /// Bytes of applied entries that a leader caches for lagging followers.
     #[default(1 << 20)]
     pub cache_bytes: usize,
     /// For tests: panic if the leader commits entries that this peer acknowledged and then lost.

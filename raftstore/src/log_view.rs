@@ -80,8 +80,9 @@ impl LogView {
         self.truncated
     }
 
+    /// Returns the memory of the cached entries. A slot in the cache is larger than a small entry.
     pub(crate) fn cached_bytes(&self) -> usize {
-        self.cache_bytes
+        self.cache_bytes + self.cache.len() * size_of::<(Entry, u32)>()
     }
 
     fn cache_first(&self) -> u64 {
@@ -145,7 +146,7 @@ impl LogView {
 
     /// Evicts applied entries, oldest first, until the cache holds at most `bytes`.
     pub(crate) fn evict(&mut self, applied: u64, bytes: usize) {
-        while self.cache_bytes > bytes && self.cache_first() <= applied && !self.cache.is_empty() {
+        while self.cached_bytes() > bytes && self.cache_first() <= applied && !self.cache.is_empty() {
             self.evict_first();
         }
         if self.cache.capacity() > 64 && self.cache.len() < self.cache.capacity() / 4 {

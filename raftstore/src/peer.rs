@@ -360,8 +360,9 @@ impl Peer {
             self.applying_bytes -= bytes;
         }
         self.node.advance_apply_to(index);
-        let cache_bytes = if self.node.raft.prs().iter().len() > 1 { self.config.cache_bytes } else { 0 };
-        self.evict_entry_cache(cache_bytes);
+        // A follower's entry is a slice of the frame in which it came, and would keep all of that.
+        let has_followers = self.is_leader() && self.node.raft.prs().iter().len() > 1;
+        self.evict_entry_cache(if has_followers { self.config.cache_bytes } else { 0 });
     }
 
     fn conf_changed(&mut self, change: &ConfChangeV2, region: metapb::Region) {

@@ -33,7 +33,7 @@ fn append_in_the_middle_replaces_the_suffix() {
     assert_eq!(view.term(6), Ok(6));
     assert_eq!(view.term(7), Ok(8));
     assert_eq!(view.term(8), Err(Error::Store(StorageError::Unavailable)));
-    assert_eq!(view.cached_bytes(), 2 * entry(6, 6).encoded_len());
+    assert_eq!(view.cached_bytes(), 2 * (entry(6, 6).encoded_len() + size_of::<(Entry, u32)>()));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The shard-wide memory limit for cached Raft entries.
 //!
-//! Each peer caches applied entries for followers that lag slightly
+//! Each leader caches applied entries for followers that lag slightly
 //! ([`RaftConfig::cache_bytes`](raftstore::RaftConfig::cache_bytes)). With thousands of regions that adds up to
 //! gigabytes, so each tick trims the largest caches, off the write path. Older entries are read from the log. Unapplied
 //! entries are never evicted; they have their own limit.

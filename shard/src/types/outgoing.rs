@@ -167,6 +167,11 @@ pub(crate) fn encode_frame(messages: &[Outgoing]) -> Vec<Bytes> {
     parts
 }
 
+/// A frame of this size has a buffer of its own.
+const LARGE_FRAME_BYTES: usize = 64 << 10;
+/// A message is copied if it would keep this many times its size alive, until its entries are applied.
+const PINNED_FACTOR_MAX: usize = 16;
+
 /// Decodes the messages of a frame, each in the place where it stays until it is stepped.
 ///
 /// # Errors
@@ -176,7 +181,9 @@ pub fn decode_frame(frame: &Bytes) -> Result<RaftMessages, proto::rpc::Status> {
     let mut messages = Vec::new();
     for field in Fields::new(frame) {
         let (FRAME_MESSAGES, value) = field.map_err(|error| malformed(&error))? else { continue };
-        let encoded = frame.slice_ref(value.message(FRAME_MESSAGES).map_err(|error| malformed(&error))?);
+        let encoded = value.message(FRAME_MESSAGES).map_err(|error| malformed(&error))?;
+        let pins_frame = frame.len() >= LARGE_FRAME_BYTES.max(PINNED_FACTOR_MAX * encoded.len());
+        let encoded = if pins_frame { Bytes::copy_from_slice(encoded) } else { frame.slice_ref(encoded) };
         let mut message = Box::<RaftMessage>::default();
         message.merge(encoded).map_err(|error| malformed(&error))?;
         messages.push(message);
@@ -206,6 +213,16 @@ mod tests {
         let to_peer = Some(Peer { id: prng.below(300), store_id: 2, ..Peer::default() });
         let region_epoch = Some(RegionEpoch { conf_ver: 1, version: prng.below(2) });
         (RaftMessage { region_id: 9, to_peer, region_epoch, start_key, extra_ctx, ..Default::default() }, payload)
+    }
+
+    #[test]
+    fn a_small_message_does_not_keep_a_large_frame() {
+        let message = |bytes| RaftMessage { message: vec![7; bytes].into(), ..Default::default() };
+        let frame =
+            proto::rpc::encode(&BatchRaftMessage { msgs: vec![message(10), message(200_000)], ..Default::default() });
+        let decoded = decode_frame(&frame).expect("a frame");
+        let is_shared = decoded.iter().map(|message| frame.as_ptr_range().contains(&message.message.as_ptr()));
+        assert_eq!(is_shared.collect::<Vec<_>>(), [false, true]);
     }
 
     #[test]
