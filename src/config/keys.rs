@@ -237,7 +237,7 @@ keys! {
     /// The fraction of requests whose range spans a split key must be below this.
     #[key("split.split-contained-score", "ratio", online)]
     split_contained_score: f64 = LoadSplitConfig::default().contained_score,
-    /// Consecutive seconds for which a region must be hot before it is split; not 0.
+    /// Seconds over which a region must be hot on average before it is split; not 0.
     #[key("split.detect-times", "integer", online)]
     split_detect_times: u64 = LoadSplitConfig::default().detect_times,
     /// Keys that are sampled per second of a hot region; not 0. Multiplied by `detect-times`, at most 10,000.

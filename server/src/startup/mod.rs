@@ -119,7 +119,7 @@ async fn serve(
             pd.clone(),
             ident.clone(),
         )),
-        spawn_background(balance::watch_load(coordinator.clone(), node.config.balance)),
+        spawn_background(balance::watch_load(node.clone(), coordinator.clone())),
         spawn_background(crate::pd::resource_groups::follow(node.clone(), coordinator.clone())),
         spawn_background(unsafe_recovery::run(coordinator.clone())),
         spawn_background(watermarks::follow(coordinator.clone(), data_dir.clone(), store.clone(), start)),

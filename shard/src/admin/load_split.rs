@@ -1,12 +1,12 @@
 //! Splits regions that stay hot, so that their load can be spread over cores and nodes.
 //!
 //! ```text
-//!  counted ──hot for one round──▶ sampled ──hot for `detect_times` rounds──▶ split, if a key divides the load
+//!  counted ──hot for one round──▶ sampled ──after `detect_times` rounds──▶ split, if a key divides the load and the data
 //!     ▲                              │
-//!     └─────── not hot in a round ───┘
+//!     └── its mean load is not hot ──┘
 //! ```
 //!
-//! A round lasts a second and visits only the regions that had load in it.
+//! A round lasts a second and visits only the regions that had load in it or are sampled.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -20,9 +20,9 @@ use proto::metapb;
 use crate::admin::load_split_keys;
 use crate::admin::split::split_at;
 use crate::admin::split_check::split_keys_inside;
-use crate::admin::split_keys::safe_bounds;
+use crate::admin::split_keys::{between_keys, safe_bounds};
 use crate::router::core::CoreHost;
-use crate::state::{HotRegion, Sample, Shard};
+use crate::state::{HotRegion, RoundLoad, Sample, Shard};
 use crate::types::{Load, LoadSplitConfig, add};
 
 const ROUND: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ const SHARE_HEADROOM: f64 = 2.0;
 /// They also stay this factor below the rate thresholds, because their rates are estimates from a few samples.
 const RATE_HEADROOM: f64 = 1.25;
 
-/// A region's load in one round.
+/// A region's mean load over some rounds.
 #[derive(Clone, Copy)]
 struct Heat {
     queries_per_second: f64,
@@ -44,7 +44,7 @@ struct Heat {
 }
 
 impl Heat {
-    fn new(load: &Load, elapsed: Duration, shard_units: u64) -> Heat {
+    fn new(&RoundLoad { load, elapsed, shard_units }: &RoundLoad) -> Heat {
         Heat {
             queries_per_second: load.queries() as f64 / elapsed.as_secs_f64(),
             bytes_per_second: load.bytes() as f64 / elapsed.as_secs_f64(),
@@ -93,14 +93,22 @@ fn run_round(shard: &Shard, elapsed: Duration) -> Vec<(Arc<metapb::Region>, Vec<
     let (peers, mut hot_regions) = (shard.peers.borrow(), shard.load.hot_regions());
     let mut before: BTreeMap<RegionId, HotRegion> = std::mem::take(&mut *hot_regions);
     before.keys().filter_map(|region| peers.get(region)).for_each(|peer| peer.activity.load.sample_one_in(0));
-    let heats = loads.iter().map(|(region, load)| (region, load, Heat::new(load, elapsed, shard_units)));
-    let hot = heats.filter(|(_, _, heat)| heat.is_hot(config, 1.0));
-    let hot = hot.filter_map(|(region, load, heat)| Some((peers.get(region).filter(|p| p.is_leader())?, load, heat)));
+    let round_of = |region| RoundLoad { load: loads.get(&region).copied().unwrap_or_default(), elapsed, shard_units };
+    let new = loads.keys().filter(|region| !before.contains_key(region));
+    let regions: Vec<RegionId> = before.keys().chain(new).copied().collect();
+    let hot = regions.into_iter().filter_map(|region| {
+        let (peer, round) = (peers.get(&region).filter(|peer| peer.is_leader())?, round_of(region));
+        let mut samples = before.remove(&region).filter(|samples| samples.version == peer.meta.version());
+        let mean = samples.as_mut().map_or(round, |samples| samples.finish_round(round, config.detect_times));
+        // After a quiet time, a hot round may not lift the mean yet. Sampling then starts over.
+        let is_hot = |load: &RoundLoad| Heat::new(load).is_hot(config, 1.0);
+        (is_hot(&mean) || is_hot(&round))
+            .then(|| (peer, round.load, Heat::new(&mean), samples.filter(|_| is_hot(&mean))))
+    });
     let mut due = Vec::new();
-    for (peer, load, heat) in hot.take(HOT_REGIONS_MAX) {
+    for (peer, load, heat, mut samples) in hot.take(HOT_REGIONS_MAX) {
         let (region, version) = (peer.meta.region_id(), peer.meta.version());
-        let mut samples = before.remove(&region).filter(|samples| samples.version == version);
-        let keys = samples.as_mut().map(|samples| finish_round(config, samples, heat)).unwrap_or_default();
+        let keys = samples.as_mut().map(|samples| choose_keys(config, samples, heat)).unwrap_or_default();
         if !keys.is_empty() {
             due.push((peer.meta.region.clone(), keys));
             continue;
@@ -113,10 +121,9 @@ fn run_round(shard: &Shard, elapsed: Duration) -> Vec<(Arc<metapb::Region>, Vec<
     due
 }
 
-/// Ends a round of a sampled region. Returns its split keys if it has been hot for long enough.
-fn finish_round(config: &LoadSplitConfig, region: &mut HotRegion, heat: Heat) -> Vec<Vec<u8>> {
-    region.finish_round(config.detect_times);
-    let samples: Vec<&Sample> = region.rounds.iter().flatten().collect();
+/// Returns the split keys of a sampled region, if it has been hot for long enough.
+fn choose_keys(config: &LoadSplitConfig, region: &mut HotRegion, heat: Heat) -> Vec<Vec<u8>> {
+    let samples: Vec<&Sample> = region.rounds.iter().flat_map(|(_, samples)| samples).collect();
     if (region.rounds.len() as u64) < config.detect_times || (samples.len() as u64) < config.sample_threshold {
         return Vec::new();
     }
@@ -132,8 +139,10 @@ async fn split(host: Rc<CoreHost>, shard: Rc<Shard>, region: Arc<metapb::Region>
             &region,
             safe_bounds(&shard, host.node.api, &region, keys).await.map_err(|error| error.to_string())?,
         );
+        // PD would merge an empty part again, as soon as the reads of its absent keys have moved on.
+        let keys = between_keys(&shard, &region, keys).await.map_err(|error| error.to_string())?;
         if keys.is_empty() {
-            return Err("no sampled key is inside the region".to_owned());
+            return Err("no sampled key divides the region's data".to_owned());
         }
         split_at(&host, shard.ctx.id, (*region).clone(), keys).await.map_err(|error| error.to_string())
     };

@@ -34,6 +34,38 @@ pub async fn safe_bounds(
     Ok(for_keys(count, move || keys.into_iter().map(bound).collect()).await)
 }
 
+/// Returns those of the ascending `bounds` that leave a key in each part of `region`.
+pub(super) async fn between_keys(
+    shard: &Shard,
+    region: &metapb::Region,
+    bounds: Vec<Vec<u8>>,
+) -> Result<Vec<Vec<u8>>, TaskError> {
+    let (snapshot, mut start, end) = (shard.ctx.engine.snapshot(), region.start_key.to_vec(), region.end_key.clone());
+    executor::blocking(Class::Background, move || {
+        let has_key = |start: &[u8], end: &[u8]| {
+            let (lower, upper) = data_range(start, end);
+            for cf in [Cf::Write, Cf::Default, Cf::Lock] {
+                if snapshot.iter(cf, &lower, &upper, Tier::Disk, false).seek(&lower)?.is_some() {
+                    return Ok(true);
+                }
+            }
+            Ok::<_, TaskError>(false)
+        };
+        let mut kept = Vec::new();
+        for bound in bounds {
+            if has_key(&start, &bound)? {
+                start.clone_from(&bound);
+                kept.push(bound);
+            }
+        }
+        if !has_key(&start, &end)? {
+            kept.pop();
+        }
+        Ok(kept)
+    })
+    .await
+}
+
 /// Runs `work` in the blocking pool if it handles many keys.
 async fn for_keys<T: Send + 'static>(count: usize, work: impl FnOnce() -> T + Send + 'static) -> T {
     const KEYS_ON_CORE_MAX: usize = 1024;

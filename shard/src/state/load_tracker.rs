@@ -2,6 +2,7 @@
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use base::{RegionId, ShardId};
 use mvcc::txn::key::TS_BYTES;
@@ -40,13 +41,21 @@ impl Sample {
     }
 }
 
+/// The load of a region and of its shard over some rounds.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RoundLoad {
+    pub(crate) load: Load,
+    pub(crate) elapsed: Duration,
+    pub(crate) shard_units: u64,
+}
+
 /// The samples of a region since it became hot.
 #[derive(Debug, Default)]
 pub(crate) struct HotRegion {
     /// The version of the range that the samples belong to.
     pub(crate) version: u64,
-    /// The samples of the last rounds, oldest first.
-    pub(crate) rounds: VecDeque<Vec<Sample>>,
+    /// The load and the samples of the last rounds, oldest first.
+    pub(crate) rounds: VecDeque<(RoundLoad, Vec<Sample>)>,
     /// A uniform selection from the `offered` samples of the current round.
     current: Vec<Sample>,
     offered: u64,
@@ -57,13 +66,18 @@ impl HotRegion {
         HotRegion { version, ..HotRegion::default() }
     }
 
-    /// Ends the current round, and keeps the last `rounds_max`.
-    pub(crate) fn finish_round(&mut self, rounds_max: u64) {
-        self.rounds.push_back(std::mem::take(&mut self.current));
+    /// Ends the current round, and keeps the last `rounds_max`. Returns the sum of their loads.
+    pub(crate) fn finish_round(&mut self, round: RoundLoad, rounds_max: u64) -> RoundLoad {
+        self.rounds.push_back((round, std::mem::take(&mut self.current)));
         self.offered = 0;
         while self.rounds.len() as u64 > rounds_max {
             self.rounds.pop_front();
         }
+        self.rounds.iter().fold(RoundLoad::default(), |sum, (round, _)| RoundLoad {
+            load: sum.load.combine(round.load, u64::saturating_add),
+            elapsed: sum.elapsed + round.elapsed,
+            shard_units: sum.shard_units + round.shard_units,
+        })
     }
 
     /// Reservoir sampling, with room for `samples_max`.

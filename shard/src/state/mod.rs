@@ -39,7 +39,7 @@ pub(crate) use input::{
     Rebuild, StatsInput, UninitializedVote,
 };
 pub(crate) use latches::Latches;
-pub(crate) use load_tracker::{HotRegion, Sample};
+pub(crate) use load_tracker::{HotRegion, RoundLoad, Sample};
 pub(crate) use peer_table::{PeerTable, Peers, PeersMut};
 pub(crate) use plan_registry::{Purpose, RangeChange, RunningChange};
 pub(crate) use range_plan::{PlanSnapshot, RangePlan};

@@ -227,7 +227,7 @@ pub struct LoadSplitConfig {
     /// The fraction of requests that span a split key must be below this.
     #[default(0.5)]
     pub contained_score: f64,
-    /// Consecutive seconds for which a region must be hot.
+    /// Seconds over which the mean load of a region must be hot.
     #[default(10)]
     pub detect_times: u64,
     /// Samples per second of a hot region.

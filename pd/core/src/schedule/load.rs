@@ -7,7 +7,7 @@
 use super::spread::Tolerance;
 use super::view::DISCONNECTED_AFTER;
 use base::Instant;
-use proto::corepb::{CoreHeartbeatRequest, CoreLoad, PeerLoad};
+use proto::corepb::{CoreHeartbeatRequest, CoreLoad, PeerLoad, SplitLimits};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -22,6 +22,8 @@ pub(super) const HOT_PEER_MIN: f64 = 32.0;
 pub(super) const STORE_LOAD_MIN: f64 = 1200.0;
 /// How long a peer counts as hot for the other schedulers after it was last reported as hot.
 const HOT_HOLD: Duration = Duration::from_secs(30);
+/// The parts of a split by load each have at least about this fraction of the load at which their store splits.
+const PART_OF_SPLIT: f64 = 0.25;
 const BYTES_PER_UNIT: f64 = 4096.0;
 const CORES_MAX: usize = 1024;
 /// Further peers of a core's report are ignored.
@@ -126,6 +128,9 @@ pub struct StoreLoad {
     reported: Instant,
     /// The regions whose peer was hot lately, each with the end of its [`HOT_HOLD`].
     held: BTreeMap<u64, Instant>,
+    /// The same for the peers whose load was near the store's limits.
+    near_split: BTreeMap<u64, Instant>,
+    split_limits: Option<SplitLimits>,
 }
 
 impl StoreLoad {
@@ -168,6 +173,27 @@ impl StoreLoad {
         if self.is_settled() {
             self.smooth();
         }
+    }
+
+    fn record_limits(&mut self, now: Instant, request: &CoreHeartbeatRequest) {
+        self.split_limits = request.split_limits;
+        self.near_split.retain(|_, until| now < *until);
+        let Some(limits) = request.split_limits else { return };
+        let is_near = |count: u64, per_second: u64| {
+            count as f64 * 1000.0 / request.interval_ms as f64 >= per_second as f64 * PART_OF_SPLIT
+        };
+        let peers = request.cores.iter().flat_map(|core| core.peers.iter().take(PEERS_PER_CORE_MAX));
+        let near = peers.filter(|peer| {
+            is_near(peer.queries, limits.queries_per_second)
+                || is_near(peer.read_bytes.saturating_add(peer.written_bytes), limits.bytes_per_second)
+        });
+        self.near_split.extend(near.map(|peer| (peer.region_id, now + HOT_HOLD)));
+    }
+
+    /// Returns whether the store would soon split a merged region of these `parts`, of `bytes` and `keys` in total.
+    pub(super) fn would_split(&self, parts: [u64; 2], bytes: u64, keys: u64) -> bool {
+        parts.iter().any(|region| self.near_split.contains_key(region))
+            || self.split_limits.is_some_and(|limits| bytes >= limits.bytes || keys >= limits.keys)
     }
 
     fn smooth(&mut self) {
@@ -226,7 +252,9 @@ impl Loads {
 
     pub(super) fn record(&mut self, now: Instant, request: &CoreHeartbeatRequest) -> Result<(), ReportError> {
         let report = Report::new(request)?;
-        self.stores.entry(request.store_id).or_default().record(now, report);
+        let store = self.stores.entry(request.store_id).or_default();
+        store.record(now, report);
+        store.record_limits(now, request);
         Ok(())
     }
 

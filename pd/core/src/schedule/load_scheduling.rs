@@ -22,6 +22,16 @@ impl PlanContext<'_> {
         self.cluster.config.schedulers.hot_region && loads.is_loaded() && loads.is_hot(region.meta.id, store)
     }
 
+    /// Returns whether a store would undo the merge of these regions by a split.
+    pub fn would_split(&self, source: &Region, target: &Region) -> bool {
+        let parts = [source.meta.id, target.meta.id];
+        let bytes = source.approximate_size.saturating_add(target.approximate_size);
+        let keys = source.approximate_keys.saturating_add(target.approximate_keys);
+        let peers = source.meta.peers.iter().chain(&target.meta.peers);
+        let mut stores = peers.filter_map(|peer| self.controller.loads.stores().get(&peer.store_id));
+        stores.any(|store| store.would_split(parts, bytes, keys))
+    }
+
     /// Returns whether any peer of `region` was hot lately.
     pub fn has_hot_peer(&self, region: &Region) -> bool {
         region.meta.peers.iter().any(|peer| self.controller.loads.is_hot(region.meta.id, peer.store_id))

@@ -14,11 +14,9 @@ use std::time::Duration;
 /// Maximum number of splits on record. A region whose record is evicted may be merged before `split-merge-interval` has
 /// passed.
 const SPLITS_MAX: usize = 100_000;
-/// A merged region may be this many times `max-merge-region-size` and `max-merge-region-keys`. It should stay below the
-/// size at which nodes split. Nodes do not report that size, so users must keep the settings consistent. With the
-/// defaults, 2 × 54 MiB is well below the split size of 144 MiB.
+/// A merged region may be this many times `max-merge-region-size` and `max-merge-region-keys`.
 const GROWTH: u64 = 2;
-/// A region that reads and writes more bytes or keys per second than this is not merged: a merge pauses it briefly and
+/// A region that reads and writes more bytes, keys or requests per second than this is not merged: a merge pauses it briefly and
 /// enlarges a hot spot.
 const HOT_BYTES: u64 = 128 << 10;
 const HOT_KEYS: u64 = 1_000;
@@ -93,6 +91,7 @@ pub fn check(ctx: &PlanContext<'_>, region: &Region, splits: &Splits) -> Option<
             && ctx.is_schedulable(other)
             && is_past_interval(other)
             && !is_hot(ctx, other)
+            && !ctx.would_split(region, other)
             && !base::keyspace::is_bound(Ord::max(&region.meta.start_key, &other.meta.start_key))
             && super::tables::may_merge(config, region, other)
             && ctx.cluster.labels.may_merge(region, other)
@@ -115,7 +114,7 @@ pub fn is_small(config: &ScheduleConfig, region: &Region) -> bool {
 fn is_hot(ctx: &PlanContext<'_>, region: &Region) -> bool {
     let (seconds, flow) = (region.flow_seconds(), &region.flow);
     (flow.bytes_read + flow.bytes_written) / seconds > HOT_BYTES
-        || (flow.keys_read + flow.keys_written) / seconds > HOT_KEYS
+        || (flow.keys_read.max(flow.read_queries) + flow.keys_written) / seconds > HOT_KEYS
         || ctx.has_hot_peer(region)
 }
 
@@ -212,6 +211,27 @@ mod tests {
         assert_eq!(check_region(&env, 1, &splits), None, "region 1 is too large");
         env.report(heartbeat(2, ("b", "d"), 4, &[voter(1), voter(2), voter(4)]));
         assert_eq!(check_region(&env, 2, &splits).and_then(|plan| plan.merge_target()), Some(3));
+    }
+
+    #[test]
+    fn no_merge_is_planned_that_a_store_would_undo() {
+        use proto::corepb::{CoreHeartbeatRequest, CoreLoad, PeerLoad, SplitLimits};
+
+        let high = SplitLimits { bytes: 1 << 30, keys: 1 << 30, queries_per_second: 3000, bytes_per_second: 1 << 30 };
+        for (limits, is_merged) in [
+            (high, true),
+            (SplitLimits { queries_per_second: 40, ..high }, false),
+            (SplitLimits { bytes_per_second: 4000, ..high }, false),
+            (SplitLimits { bytes: 2, ..high }, false),
+        ] {
+            let mut env = three_regions();
+            let peers = vec![PeerLoad { region_id: 3, queries: 30, read_bytes: 3000, ..Default::default() }];
+            let (cores, split_limits) = (vec![CoreLoad { peers, ..Default::default() }], Some(limits));
+            let report =
+                CoreHeartbeatRequest { store_id: 4, interval_ms: 2000, cores, split_limits, ..Default::default() };
+            env.with(|controller, _| controller.loads.record(NOW, &report)).expect("a valid report");
+            assert_eq!(check_region(&env, 2, &Splits::new(NOW)).is_some(), is_merged, "{limits:?}");
+        }
     }
 
     #[test]

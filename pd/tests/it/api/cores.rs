@@ -10,7 +10,7 @@ fn report(pd: &Pd) -> CoreHeartbeatRequest {
     let peer = PeerLoad { region_id: 2, is_leader: true, queries: 1000, read_bytes: 4096 * 200, ..Default::default() };
     let busy = CoreLoad { busy_ms: 500, queries: 1000, peer_count: 1, peers: vec![peer], ..Default::default() };
     let cores = vec![busy, CoreLoad { core: 1, ..Default::default() }];
-    CoreHeartbeatRequest { header: pd.header(), store_id: 1, interval_ms: 2000, cores, results: Vec::new() }
+    CoreHeartbeatRequest { header: pd.header(), store_id: 1, interval_ms: 2000, cores, ..Default::default() }
 }
 
 async fn send(pd: &Pd, request: CoreHeartbeatRequest) -> Result<CoreHeartbeatResponse, Status> {

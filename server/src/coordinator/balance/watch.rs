@@ -1,6 +1,7 @@
 //! Samples the load of the cores, and passes it to the store heartbeat, to PD and to the node's own policy.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::CoreId;
@@ -9,11 +10,13 @@ use shard::{CoreLoad, ShardMessage, reply};
 
 use super::RegionLoad;
 use super::pd_moves::describe_core;
+use crate::Node;
 use crate::config::BalanceConfig;
 use crate::coordinator::Coordinator;
 
 /// Samples the load of all cores once per interval. Without balancing, the store heartbeats still need the samples.
-pub(crate) async fn watch_load(coordinator: Rc<Coordinator>, config: BalanceConfig) {
+pub(crate) async fn watch_load(node: Arc<Node>, coordinator: Rc<Coordinator>) {
+    let config = node.config.balance;
     let balances = !config.interval.is_zero();
     let interval = if balances { config.interval } else { BalanceConfig::default().interval };
     let (mut sampled_at, mut before) = (executor::now(), Vec::new());
@@ -26,7 +29,7 @@ pub(crate) async fn watch_load(coordinator: Rc<Coordinator>, config: BalanceConf
             coordinator.flow.record(peer, elapsed.as_secs());
         }
         if balances && config.reports_to_pd {
-            report_cores(&coordinator, &cores, &before, elapsed).await;
+            report_cores(&node, &coordinator, &cores, &before, elapsed).await;
         }
         if balances && cores.len() > 1 {
             check_load(&coordinator, &cores);
@@ -61,7 +64,13 @@ fn connection_loads(cores: &[CoreLoad]) -> Vec<u64> {
 }
 
 /// Reports the load to PD and queues its moves. `busy_before` has each core's busy time at the previous sample.
-async fn report_cores(coordinator: &Coordinator, cores: &[CoreLoad], busy_before: &[u64], elapsed: Duration) {
+async fn report_cores(
+    node: &Node,
+    coordinator: &Coordinator,
+    cores: &[CoreLoad],
+    busy_before: &[u64],
+    elapsed: Duration,
+) {
     let results = coordinator.balancer.pd_moves.borrow().results_to_report(executor::now());
     let (Some(results), Ok(pd), Ok(host)) = (results, coordinator.pd(), coordinator.host()) else { return };
     let connections = connection_loads(cores);
@@ -79,6 +88,7 @@ async fn report_cores(coordinator: &Coordinator, cores: &[CoreLoad], busy_before
         interval_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
         cores: merge_latencies(cores.iter().enumerate().map(describe).collect()),
         results,
+        split_limits: Some(split_limits(&node.settings().shard)),
     };
     match pd.core_heartbeat(request).await {
         Ok(Some(moves)) => {
@@ -89,6 +99,15 @@ async fn report_cores(coordinator: &Coordinator, cores: &[CoreLoad], busy_before
         }
         Ok(None) => coordinator.balancer.pd_moves.borrow_mut().on_unsupported(executor::now()),
         Err(error) => tracing::debug!(%error, "core heartbeat failed"),
+    }
+}
+
+fn split_limits(config: &shard::ShardConfig) -> corepb::SplitLimits {
+    corepb::SplitLimits {
+        bytes: config.region_max_bytes,
+        keys: config.region_max_keys,
+        queries_per_second: config.load_split.qps_threshold,
+        bytes_per_second: config.load_split.byte_threshold,
     }
 }
 

@@ -273,7 +273,14 @@ impl World {
         };
         let cores = (0..cores).map(&mut describe).collect();
         let results = self.results.remove(&store_id).unwrap_or_default();
-        let request = corepb::CoreHeartbeatRequest { header: None, store_id, interval_ms: 2000, cores, results };
+        let request = corepb::CoreHeartbeatRequest {
+            header: None,
+            store_id,
+            interval_ms: 2000,
+            cores,
+            results,
+            split_limits: None,
+        };
         for next in self.scheduler.core_heartbeat(self.now, &request).expect("a valid report") {
             self.move_to_core(next.region_id, store_id, next.to_core as usize);
             self.results.entry(store_id).or_default().push(corepb::MoveResult { id: next.id, error: String::new() });
