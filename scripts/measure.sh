@@ -27,6 +27,10 @@ data           | size data             | A node that loads NUMBER (3) GB, and up
 versions       | size versions         | Scans of rows with 1 and 100 versions, and overwrites against inserts, in NUMBER (5) rounds
 lookups        | size lookups          | A pushed index lookup of 100 rows against its two requests, in NUMBER (5) rounds
 bulk-writes    | size bulk-writes      | The latency of gets beside flushes and compactions, in NUMBER (5) rounds
+neighbours     | size neighbours       | The p99 of small gets and puts beside each kind of heavy client, over NUMBER (8) seconds
+capped         | size capped           | Three nodes under all those clients for NUMBER (10) minutes, in cgroups of 4/3 of their limit. Needs root.
+retries        | size retries          | Puts above the capacity that are retried at once, in NUMBER (3) rounds
+hot-shard      | size hot-shard        | Reads from one of NUMBER (16) shards, against a sole shard
 connections    | size connections      | NUMBER (10000) idle connections
 slow-disks     | size disk             | Writes to three disks of NUMBER (50) MB/s for MINUTES (3). Needs root.
 changes        | size changes          | The lag and the cost of a feed and of a log backup

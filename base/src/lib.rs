@@ -1,5 +1,5 @@
-//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket, key encodings, key ranges,
-//! metrics and the redaction of logs.
+//! Types that all crates share: identifiers, time, seeded random numbers, a token bucket, memory quotas, key encodings, key
+//! ranges, metrics and the redaction of logs.
 //!
 //! This crate does no I/O, reads no clock and depends only on `bytes`.
 
@@ -13,6 +13,7 @@ pub mod keys;
 pub mod keyspace;
 pub mod metrics;
 mod prng;
+pub mod quota;
 pub mod rare;
 pub mod redact;
 mod time;

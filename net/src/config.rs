@@ -39,19 +39,11 @@ pub struct ServerConfig {
     /// size.
     #[default(256 << 20)]
     pub message_bytes_max: usize,
-    /// A connection's quota for buffered and in-flight requests, in bytes. Above it, window updates stop. Default: 64
-    /// MiB.
-    #[default(64 << 20)]
-    pub connection_inbound_bytes: u64,
-    /// A core's quota for requests, in bytes. One message at a time may exceed it, to ensure progress. Default: 512
-    /// MiB.
-    #[default(512 << 20)]
+    /// A core's [quota](base::quota) for requests, from their first byte until their response. Default: 768 MiB.
+    #[default(768 << 20)]
     pub core_inbound_bytes: u64,
-    /// A connection's quota for unwritten responses, in bytes. Above it, new calls wait. Default: 64 MiB.
-    #[default(64 << 20)]
-    pub connection_outbound_bytes: u64,
-    /// A core's quota for unwritten responses, in bytes. Default: 512 MiB.
-    #[default(512 << 20)]
+    /// A core's quota for unwritten responses. Above its share, a connection accepts no new calls. Default: 256 MiB.
+    #[default(256 << 20)]
     pub core_outbound_bytes: u64,
     /// A stream's quota for unwritten responses, in bytes. Above it, the handler waits. Default: 1 MiB.
     #[default(1 << 20)]
@@ -75,9 +67,8 @@ pub struct ServerConfig {
     /// How long output may wait for a client that does not read, before the connection is closed. Default: 30 s.
     #[default(Duration::from_secs(30))]
     pub stalled_write_timeout: Duration,
-    /// How long a message may wait without progress for `core_inbound_bytes` or `connection_inbound_bytes`, before its
-    /// call fails with RESOURCE_EXHAUSTED. One message per core may exceed these quotas, and its timeout is twice as
-    /// long. Default: 5 s.
+    /// How long a unary call may wait for `core_inbound_bytes` before it is refused. A stream waits without a limit. The
+    /// message with the overdraft may make no progress for twice as long. Default: 5 s.
     #[default(Duration::from_secs(5))]
     pub memory_wait: Duration,
     /// Time without a read after which the server pings a client. `None` disables pings. Default: 60 s, which only has

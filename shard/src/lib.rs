@@ -66,7 +66,7 @@ pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft};
 pub use router::message::{
     CoreMessage, Origin, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route, reply,
 };
-pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, SMALL_BATCH_BYTES, TO_STORE_ID_KEY};
+pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
 pub use router::relay::{ConnectionOwners, Relay};
 pub use router::write_permits::{WritePermit, WritePermits};

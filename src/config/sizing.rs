@@ -223,7 +223,7 @@ impl Sizing {
         let parts = |shard: &ShardConfig, service: &ServiceConfig, server: &net::ServerConfig| {
             [
                 ("raft-send-queues", shard.raft_queue_bytes as u64),
-                ("requests", service.request_bytes + server.core_inbound_bytes),
+                ("requests", server.core_inbound_bytes),
                 ("responses", service.response_bytes + server.core_outbound_bytes),
                 ("network-windows", server.core_window_bytes),
             ]
@@ -231,14 +231,12 @@ impl Sizing {
         let wanted = parts(shard, service, server).iter().map(|(_, bytes)| bytes).sum();
         let scale = Scale::fitting(wanted, available, Scale::TRAFFIC_MIN);
         shard.raft_queue_bytes = scale.apply_usize(shard.raft_queue_bytes);
-        service.request_bytes = scale.apply(service.request_bytes);
         service.response_bytes = scale.apply(service.response_bytes);
         server.core_inbound_bytes = scale.apply(server.core_inbound_bytes);
+        service.latch_queue_bytes = server.core_inbound_bytes / 4;
         server.core_outbound_bytes = scale.apply(server.core_outbound_bytes);
         server.core_window_bytes = scale.apply(server.core_window_bytes);
-        // One connection must not use a core's whole quota, nor one stream its connection's whole window.
-        server.connection_inbound_bytes = server.connection_inbound_bytes.min(server.core_inbound_bytes / 2);
-        server.connection_outbound_bytes = server.connection_outbound_bytes.min(server.core_outbound_bytes / 2);
+        // One connection must not take all of a core's windows, nor one stream its connection's whole window.
         server.connection_window_bytes = server.connection_window_bytes.min((server.core_window_bytes / 16) as u32);
         server.stream_window_bytes = server.stream_window_bytes.min(server.connection_window_bytes / 2);
         // A single message may exceed the limits above, so that the largest write fits. Raft streams have their own limit.

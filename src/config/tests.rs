@@ -280,7 +280,7 @@ fn a_large_machine_keeps_the_defaults_of_a_shard() {
     };
     assert_eq!(limits(&sizing.shard), limits(&defaults));
     assert_eq!(sizing.service.response_bytes, server::ServiceConfig::default().response_bytes);
-    assert_eq!((sizing.log.segment_bytes, sizing.server.core_inbound_bytes), (16 * MIB, 512 * MIB));
+    assert_eq!((sizing.log.segment_bytes, sizing.server.core_inbound_bytes), (16 * MIB, 768 * MIB));
     assert_eq!((sizing.cores, sizing.background_jobs, sizing.block_cache_bytes >> 30), (16, 16, 76));
     assert_eq!(sizing.shard.maintenance.pending_limits.soft_bytes, 12 << 30);
     assert!(sizing.warnings.is_empty(), "{:?}", sizing.warnings);

@@ -214,7 +214,7 @@ async fn attempt(channel: &super::Inner) -> Result<(SendRequest<OutMessage>, Dri
         add(&channel.metrics.tls_handshakes_total, 1);
     }
     // A client uses the server's memory accounting only for outgoing messages, so it reserves no window there.
-    let limits = ServerConfig { core_window_bytes: 0, ..ServerConfig::default() };
+    let limits = ServerConfig { core_window_bytes: 0, core_outbound_bytes: 128 << 20, ..ServerConfig::default() };
     let core = CoreMemory::new(&limits, Rc::clone(&channel.metrics));
     let memory = ConnectionMemory::new(&core, &limits);
     let (socket, handle) = wrap_socket(stream, Bytes::new(), None, Rc::clone(&channel.metrics));

@@ -63,12 +63,14 @@ impl Deframer {
         self.chunk = chunk;
     }
 
+    /// Returns the declared length of the next message, once its prefix has arrived.
+    pub(crate) fn next_len(&mut self) -> Result<Option<usize>, FrameError> {
+        Ok((self.prefix_len == PREFIX_BYTES || self.take_prefix()?).then(|| self.message_len()))
+    }
+
     /// Returns the next complete message, or `None` if more bytes are needed.
     pub fn next_message(&mut self) -> Result<Option<Framed>, FrameError> {
-        if self.prefix_len < PREFIX_BYTES && !self.take_prefix()? {
-            return Ok(None);
-        }
-        let len = self.message_len();
+        let Some(len) = self.next_len()? else { return Ok(None) };
         let have = self.body.len() + self.chunk.len();
         if have < len {
             self.gather(self.chunk.len());

@@ -50,6 +50,10 @@ impl Service for Guarded {
         self.0.shape(method)
     }
 
+    fn busy_response(&self, method: &str, reason: &str) -> Option<Bytes> {
+        self.0.busy_response(method, reason)
+    }
+
     fn unary(&self, method: &str, mut cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         let admitted = self.admit(method, &mut cx).and_then(|(caller, rule)| {
             let call = Name(self.0.name(), method);
@@ -136,6 +140,10 @@ impl RawInbound for CheckedInbound {
 
     fn partial_bytes(&self) -> usize {
         self.inbound.partial_bytes()
+    }
+
+    fn take_charge(&mut self) -> Option<base::quota::Charge> {
+        self.inbound.take_charge()
     }
 
     fn accept_large_messages(&mut self, bytes: usize) {

@@ -1,171 +1,93 @@
-//! Memory accounting for requests, and the queue of streams that wait for the inbound quota.
+//! The memory of requests.
 //!
-//! *Releasing the window* returns HTTP/2 flow-control credit, so that the client can send more.
+//! A message is *admitted* once its whole declared length is charged. Until then its stream is not read, so HTTP/2's flow
+//! control stops the client.
 
-use super::{ConnectionMemory, CoreMemory, push_waker};
+use super::{ConnectionMemory, CoreMemory};
 use crate::metrics::{add, sub};
-use h2::FlowControl;
-use std::cell::RefCell;
+use base::quota::Charge;
 use std::rc::Rc;
-use std::task::{Context, Waker};
+use std::task::{Context, Poll};
 
-/// A stream's entry in the core's wait queue.
-pub(super) struct Waiter {
-    pub(super) waker: RefCell<Option<Waker>>,
+/// What a stream does with its connection's window.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WindowUse {
+    None,
+    /// It waits for admission, and may meanwhile keep this much of the window.
+    Keeps(u64),
+    /// It needs the window for the rest of an admitted message.
+    Needs,
 }
 
-/// A stream's position in the core's wait queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum QueuePosition {
-    NotQueued,
-    Queued,
-    /// First in the queue. The stream may exceed the quotas until its message is complete.
-    Head,
-}
-
-/// The memory charged to one stream's requests.
+/// The memory of one stream's current message.
 pub(crate) struct InboundCharge {
     memory: Rc<ConnectionMemory>,
-    bytes: u64,
-    unreleased_window_bytes: usize,
-    waiter: Option<Rc<Waiter>>,
+    pub(crate) charge: Charge,
+    window_use: WindowUse,
 }
 
 impl InboundCharge {
     pub(crate) fn new(memory: &Rc<ConnectionMemory>) -> InboundCharge {
-        InboundCharge { memory: Rc::clone(memory), bytes: 0, unreleased_window_bytes: 0, waiter: None }
+        InboundCharge { memory: Rc::clone(memory), charge: Charge::new(&memory.inbound), window_use: WindowUse::None }
     }
 
-    /// Charges received bytes, and records that their flow-control window must be released.
-    pub(crate) fn record_received(&mut self, bytes: usize) {
-        self.charge(bytes);
-        self.unreleased_window_bytes += bytes;
-        add(&self.memory.received, bytes as u64);
+    /// Waits until `bytes` are charged. The client can meanwhile send up to `unread_bytes_max` on this stream.
+    #[inline]
+    pub(crate) fn poll_admission(&mut self, bytes: u64, unread_bytes_max: u64, cx: &mut Context<'_>) -> Poll<()> {
+        let admission = self.charge.poll_grow(bytes, cx);
+        self.set_window_use(if admission.is_ready() { WindowUse::None } else { WindowUse::Keeps(unread_bytes_max) });
+        admission
     }
 
-    fn charge(&mut self, bytes: usize) {
-        self.bytes += bytes as u64;
-        add(&self.memory.inbound, bytes as u64);
-        add(&self.memory.core.metrics.inbound_bytes, bytes as u64);
+    /// Returns whether the last [`poll_admission`](Self::poll_admission) was pending.
+    pub(crate) fn is_waiting(&self) -> bool {
+        matches!(self.window_use, WindowUse::Keeps(_))
     }
 
-    /// Releases the window for received bytes if the quotas allow it. Otherwise a stream in the middle of a message
-    /// joins the wait queue, whose head may exceed the quotas. A stream between messages is woken when memory is freed.
-    pub(crate) fn release(&mut self, flow: &mut FlowControl, is_inside_message: bool, cx: &mut Context<'_>) {
-        if self.unreleased_window_bytes == 0 {
-            return;
-        }
-        let mut is_allowed = self.memory.has_inbound_quota();
-        if !is_allowed && is_inside_message {
-            is_allowed = self.enqueue(cx);
-        } else if !is_allowed {
-            push_waker(&mut self.memory.core.inbound_waiters.borrow_mut(), cx.waker());
-        }
-        if is_allowed {
-            self.release_now(flow);
+    /// Records whether the stream waits for the rest of an admitted message.
+    #[inline]
+    pub(crate) fn set_incomplete(&mut self, is_incomplete: bool) {
+        self.set_window_use(if is_incomplete { WindowUse::Needs } else { WindowUse::None });
+    }
+
+    #[inline]
+    fn set_window_use(&mut self, window_use: WindowUse) {
+        if window_use != self.window_use {
+            self.count(sub);
+            self.window_use = window_use;
+            self.count(add);
         }
     }
 
-    /// Releases the window for received bytes regardless of the quotas.
-    pub(crate) fn release_now(&mut self, flow: &mut FlowControl) {
-        if self.unreleased_window_bytes > 0 {
-            // An error means that the stream is closed, and its window no longer matters.
-            let _ = flow.release_capacity(std::mem::take(&mut self.unreleased_window_bytes));
-        }
-    }
-
-    /// Charges a message's decompressed size, if it fits the quotas or the stream heads the wait queue. Otherwise the
-    /// stream stays queued, and the result is `false`.
-    pub(crate) fn reserve(&mut self, bytes: usize, cx: &mut Context<'_>) -> bool {
-        let is_allowed = self.memory.has_inbound_quota_for(bytes as u64) || self.enqueue(cx);
-        if is_allowed {
-            self.charge(bytes);
-            self.finish_message();
-        }
-        is_allowed
-    }
-
-    /// Joins the wait queue if necessary. Returns whether the stream is at its head.
-    pub(super) fn enqueue(&mut self, cx: &mut Context<'_>) -> bool {
-        let core = &self.memory.core;
-        let waiter = self.waiter.get_or_insert_with(|| {
-            let waiter = Rc::new(Waiter { waker: RefCell::default() });
-            core.queue.borrow_mut().push_back(Rc::clone(&waiter));
-            waiter
-        });
-        *waiter.waker.borrow_mut() = Some(cx.waker().clone());
-        core.is_head(waiter)
-    }
-
-    pub(crate) fn has_unreleased_window(&self) -> bool {
-        self.unreleased_window_bytes > 0
-    }
-
-    pub(crate) fn queue_position(&self) -> QueuePosition {
-        match &self.waiter {
-            None => QueuePosition::NotQueued,
-            Some(waiter) if self.memory.core.is_head(waiter) => QueuePosition::Head,
-            Some(_) => QueuePosition::Queued,
-        }
-    }
-
-    /// Leaves the wait queue after a complete message. The head of the queue stays until the handler has consumed its
-    /// message; otherwise the queued streams would exceed the quotas one after another, without freeing any memory.
-    pub(crate) fn finish_message(&mut self) {
-        if self.queue_position() == QueuePosition::Queued {
-            self.dequeue();
-        }
-    }
-
-    /// Frees the charge for the consumed messages.
-    pub(crate) fn discharge(&mut self) {
-        let bytes = std::mem::take(&mut self.bytes);
-        if bytes > 0 {
-            sub(&self.memory.inbound, bytes);
-            let core = &self.memory.core;
-            sub(&core.metrics.inbound_bytes, bytes);
-            // Other connections may wait only for the core's quota, so this connection's own usage does not matter.
-            if core.metrics.inbound_bytes.get() <= core.inbound_max {
-                core.wake_queue();
+    fn count(&self, change: fn(&std::cell::Cell<u64>, u64)) {
+        let window = &self.memory.window;
+        match self.window_use {
+            WindowUse::None => {}
+            WindowUse::Keeps(bytes) => {
+                change(&window.waiting_streams, 1);
+                change(&window.waiting_bytes, bytes);
             }
-        }
-        self.dequeue();
-    }
-
-    fn dequeue(&mut self) {
-        if let Some(waiter) = self.waiter.take() {
-            self.memory.core.dequeue(&waiter);
+            WindowUse::Needs => change(&window.incomplete_messages, 1),
         }
     }
 }
 
 impl Drop for InboundCharge {
     fn drop(&mut self) {
-        self.discharge();
+        self.set_window_use(WindowUse::None);
     }
 }
 
-/// A charge against the core's inbound quota, for the body of a plain HTTP request or large headers.
-pub(crate) struct BodyCharge {
-    core: Rc<CoreMemory>,
-    bytes: u64,
-}
+/// A charge that cannot wait: that for the body of a plain HTTP request, or for large headers.
+pub(crate) struct BodyCharge(#[expect(dead_code, reason = "kept for its drop")] Charge);
 
 impl BodyCharge {
     /// Returns `None` if `bytes` do not fit the core's quota. Zero bytes always fit.
-    pub(crate) fn new(core: &Rc<CoreMemory>, bytes: usize) -> Option<BodyCharge> {
-        let bytes = bytes as u64;
-        if bytes > 0 && core.metrics.inbound_bytes.get() + bytes > core.inbound_max {
-            return None;
-        }
-        add(&core.metrics.inbound_bytes, bytes);
-        Some(BodyCharge { core: Rc::clone(core), bytes })
-    }
-}
-
-impl Drop for BodyCharge {
-    fn drop(&mut self) {
-        sub(&self.core.metrics.inbound_bytes, self.bytes);
-        self.core.wake_queue();
+    pub(crate) fn new(core: &CoreMemory, bytes: usize) -> Option<BodyCharge> {
+        (bytes as u64 <= core.inbound.free()).then(|| {
+            let mut charge = Charge::new(&core.bodies);
+            charge.set(bytes as u64);
+            BodyCharge(charge)
+        })
     }
 }

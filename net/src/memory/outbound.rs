@@ -56,7 +56,7 @@ impl OutMessage {
     fn charged(self) -> OutMessage {
         let bytes = self.remaining() as u64;
         add(&self.memory.outbound, bytes);
-        add(&self.memory.core.metrics.outbound_bytes, bytes);
+        add(&self.memory.metrics.outbound_bytes, bytes);
         if let Some(stream) = &self.stream {
             add(stream, bytes);
         }
@@ -66,7 +66,7 @@ impl OutMessage {
     fn discharge(&self, bytes: usize) {
         let bytes = bytes as u64;
         sub(&self.memory.outbound, bytes);
-        sub(&self.memory.core.metrics.outbound_bytes, bytes);
+        sub(&self.memory.metrics.outbound_bytes, bytes);
         if let Some(stream) = &self.stream {
             sub(stream, bytes);
         }

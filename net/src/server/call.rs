@@ -9,7 +9,7 @@
 
 use super::arrival::with_arrival;
 use super::plain_call::PlainCall;
-use super::reader::{Progress, ReadError, Reader, RequestGuard};
+use super::reader::{Progress, ReadError, Reader, Waiting};
 use super::shared::{ConnectionShared, OpenCall};
 use super::writer::{Writer, response};
 use crate::grpc::headers::{self, GRPC_TIMEOUT};
@@ -18,6 +18,7 @@ use crate::memory::{BodyCharge, OutMessage};
 use crate::metrics::{NetMetrics, add};
 use crate::server::plain::{HttpHandler, Rejection};
 use base::Instant;
+use base::quota::Charge;
 use bytes::Bytes;
 use h2::RecvStream;
 use h2::server::SendResponse;
@@ -49,7 +50,7 @@ enum Stage {
     Handle {
         future: LocalFuture<Result<Bytes, Status>>,
         writer: Writer,
-        guard: RequestGuard,
+        _charge: Charge,
         /// Whether `future` yields a compressed response.
         is_compressed: bool,
     },
@@ -204,9 +205,8 @@ impl Call {
                     Some(next) => self.stage = next,
                     None => return Poll::Ready(()),
                 },
-                Stage::Handle { future, writer, guard, is_compressed } => {
+                Stage::Handle { future, writer, is_compressed, .. } => {
                     let Poll::Ready(result) = future.as_mut().poll(cx) else {
-                        guard.release(cx);
                         return self.poll_cancelled(cx);
                     };
                     let sent = match result {
@@ -261,9 +261,28 @@ impl Call {
             self.shared.schedule_check(at);
             return Poll::Pending;
         }
-        add(&self.shared.metrics().refused_total, 1);
-        self.fail(progress.timeout_status());
+        if self.waits_for_memory() {
+            self.refuse_for_memory();
+        } else {
+            add(&self.shared.metrics().refused_total, 1);
+            self.fail(Status::deadline_exceeded("timed out waiting for the rest of a message"));
+        }
         Poll::Ready(())
+    }
+
+    /// Returns whether this is a unary call whose message has not been admitted.
+    pub(crate) fn waits_for_memory(&self) -> bool {
+        matches!(&self.stage, Stage::Collect(collect) if collect.waits_for_memory())
+    }
+
+    /// Ends a call that [waits for memory](Call::waits_for_memory), in a way that makes its client try again.
+    pub(crate) fn refuse_for_memory(&mut self) {
+        const REASON: &str = "the request memory quota is exhausted; try again later";
+        add(&self.shared.metrics().refused_total, 1);
+        if let Stage::Collect(Collect { writer: Some(writer), service, path, .. }) = &self.stage {
+            let response = service.busy_response(method_of(path), REASON).ok_or(Status::resource_exhausted(REASON));
+            writer.finish(response.and_then(|response| writer.send(response, false)));
+        }
     }
 
     fn fail(&mut self, status: Status) {
@@ -298,6 +317,13 @@ impl Collect {
             };
             let Poll::Ready(next) = reader.poll_next(cx) else {
                 self.arrived = None;
+                // The stream is not read meanwhile, so only the writer notices a reset.
+                if self.waits_for_memory()
+                    && self.writer.as_ref().is_some_and(|writer| writer.poll_reset(cx).is_ready())
+                {
+                    add(&metrics.cancelled_total, 1);
+                    return Poll::Ready(None);
+                }
                 return Poll::Pending;
             };
             let status = match next {
@@ -323,15 +349,23 @@ impl Collect {
         }
     }
 
+    fn waits_for_memory(&self) -> bool {
+        self.reader.as_ref().is_some_and(|reader| reader.progress().waiting.get() == Waiting::Memory)
+    }
+
     fn handle(&mut self, message: Bytes) -> Stage {
         let path = std::mem::take(&mut self.path);
-        let method = path.path().rsplit_once('/').map_or("", |(_, method)| method);
+        let method = method_of(&path);
         let context = std::mem::take(&mut self.context);
         let future = with_arrival(self.arrived, || self.service.unary(method, context, message));
         let reader = self.reader.take().expect("the reader just returned the message");
         let writer = self.writer.take().expect("the call has not finished");
-        Stage::Handle { future, writer, guard: reader.into_guard(), is_compressed: false }
+        Stage::Handle { future, writer, _charge: reader.into_charge(), is_compressed: false }
     }
+}
+
+fn method_of(path: &http::Uri) -> &str {
+    path.path().rsplit_once('/').map_or("", |(_, method)| method)
 }
 
 /// Compresses a large response on the blocking pool.

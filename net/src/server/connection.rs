@@ -9,7 +9,7 @@ use super::call_set::CallSet;
 use super::lifecycle::Phase as ServerPhase;
 use super::shared::{Client, ConnectionShared, CoreShared};
 use super::waker::ConnectionWaker;
-use super::window::{DEFAULT_WINDOW_BYTES, WindowStep, WindowTuner};
+use super::window::{WindowStep, WindowTuner};
 use crate::acceptor::ConnectionGuard;
 use crate::config::ServerConfig;
 use crate::memory::{ConnectionMemory, OutMessage};
@@ -114,8 +114,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         core.register(&waker);
         let now = shared.now.get();
         Connection {
-            phase: Phase::Handshake(builder(config, shared.memory.window_bytes()).handshake(h2_socket)),
-            window: WindowTuner::new(config, shared.memory.window_bytes(), now),
+            phase: Phase::Handshake(builder(config, shared.memory.window.initial_bytes()).handshake(h2_socket)),
+            window: WindowTuner::new(config, shared.memory.window.initial_bytes(), now),
             socket,
             calls: CallSet::new(Arc::clone(&waker)),
             arrivals: Arrivals::default(),
@@ -157,6 +157,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return Poll::Ready(());
         }
         self.tune_window(now, cx);
+        if self.shared.memory.window.has_waiters_or_loan() {
+            self.keep_window_open();
+        }
         if let Poll::Ready(Err(_)) = self.socket.flush(cx) {
             return Poll::Ready(());
         }
@@ -236,10 +239,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let accepted = h2.poll_accept(cx);
         if let Poll::Ready(Some(Ok((request, _)))) = &accepted
             && request.headers().contains_key(crate::SMALL_WINDOW)
-            && let Some(bytes) = self.shared.memory.shrink_window()
+            && self.shared.memory.window.shrink()
         {
-            h2.set_target_window_size(bytes);
-            self.window.limit(bytes);
+            h2.set_target_window_size(self.shared.memory.window.bytes());
+            self.window.limit(self.shared.memory.window.initial_bytes());
         }
         accepted.map(|accepted| match accepted {
             Some(Ok((request, respond))) => {
@@ -269,7 +272,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn tune_window(&mut self, now: Instant, cx: &mut Context<'_>) {
         let (Phase::Open(h2), Some(pings)) = (&mut self.phase, &mut self.pings) else { return };
         let has_pong = self.window.is_probing() && pings.poll_pong(cx).is_ready();
-        match self.window.step(now, self.shared.memory.received_bytes(), has_pong) {
+        match self.window.step(now, self.shared.memory.received.get(), has_pong) {
             None => return,
             Some(WindowStep::Probe) => {
                 // The pong of a keepalive ping may be unconsumed. If it is still outstanding, it serves as the probe.
@@ -277,8 +280,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 let _ = pings.send_ping(Ping::opaque());
             }
             Some(WindowStep::Resize { stream, connection }) => {
-                let Some(bytes) = self.shared.memory.resize_window(connection) else { return };
-                h2.set_target_window_size(bytes.max(DEFAULT_WINDOW_BYTES));
+                if !self.shared.memory.window.resize(connection) {
+                    return;
+                }
+                h2.set_target_window_size(self.shared.memory.window.bytes());
                 // This fails while earlier settings are unacknowledged. Streams then keep their window.
                 let _ = h2.set_initial_window_size(stream);
                 self.window.resized(connection);
@@ -286,6 +291,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         }
         // h2 writes the frames in the next pass.
         self.connection_waker.notify();
+    }
+
+    /// Lets admitted messages complete beside streams that wait for memory: by a loan, or else by refusing waiting calls.
+    #[cold]
+    fn keep_window_open(&mut self) {
+        let (window, stream_bytes) = (&self.shared.memory.window, self.window.stream_bytes());
+        let before = (window.bytes(), self.calls.len());
+        if !window.adjust_loan(stream_bytes) {
+            self.calls.sweep(|call| {
+                if !call.waits_for_memory() || window.adjust_loan(stream_bytes) {
+                    return Poll::Pending;
+                }
+                call.refuse_for_memory();
+                Poll::Ready(())
+            });
+            window.adjust_loan(stream_bytes);
+        }
+        if let Phase::Open(h2) = &mut self.phase
+            && (window.bytes(), self.calls.len()) != before
+        {
+            h2.set_target_window_size(window.bytes());
+            self.connection_waker.notify();
+        }
     }
 
     /// Wakes the outbound waiters, and credits the flood detector for sent frames and finished calls.

@@ -4,8 +4,10 @@ use super::shared::ConnectionShared;
 use crate::grpc::gzip::{self, InflateError};
 use crate::grpc::headers::Encoding;
 use crate::grpc::message::Deframer;
-use crate::memory::{InboundCharge, QueuePosition};
+use crate::memory::InboundCharge;
+use crate::metrics::add;
 use base::Instant;
+use base::quota::Charge;
 use bytes::Bytes;
 use executor::Class;
 use h2::RecvStream;
@@ -18,23 +20,26 @@ use std::task::{Context, Poll, ready};
 /// Messages with a larger decompressed size would block the core, and are decompressed on the blocking pool.
 const INLINE_INFLATE_BYTES_MAX: usize = 64 << 10;
 
+/// What a unary call takes besides its message: its stream, its headers and its handler.
+const CALL_BYTES: u64 = 4 << 10;
+
 /// The reason that a reader waits. It selects the timeout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waiting {
-    /// The reader is not waiting, or waits between messages. No timeout applies.
+    /// The reader is not waiting, or is that of a stream and waits for a message or for memory. No timeout applies.
     No,
     /// The reader waits for the rest of a message.
     HalfSent,
-    /// The reader waits for memory quota.
+    /// A unary call waits for memory.
     Memory,
-    /// The reader heads the core's queue for memory quota. It may exceed the quotas, so it only waits for the client.
-    QueueHead,
+    /// The reader waits for the rest of a message that has the overdraft, which others may need.
+    Overdraft,
 }
 
 /// A reader's wait state, which the connection checks for timeouts.
 pub(crate) struct Progress {
     pub(crate) waiting: Cell<Waiting>,
-    /// When the last data arrived, or when the wait for decompression quota began. The timeout counts from here.
+    /// When the last data arrived, or when a wait for memory began or ended. The timeout counts from here.
     pub(crate) since: Cell<Instant>,
 }
 
@@ -59,7 +64,11 @@ impl Deref for ProgressRef {
 pub(crate) struct Reader {
     body: RecvStream,
     deframer: Deframer,
-    charge: InboundCharge,
+    memory: InboundCharge,
+    /// Whether the current message is charged.
+    is_admitted: bool,
+    /// The received bytes whose flow-control window has not been released.
+    unreleased_bytes: usize,
     encoding: Encoding,
     inflating: Option<Inflating>,
     progress: ProgressRef,
@@ -69,34 +78,16 @@ pub(crate) struct Reader {
     /// The client may stream indefinitely, so the reader fails when the server drains.
     is_client_streaming: bool,
     is_finished: bool,
-    /// The reader releases the flow-control window regardless of the quotas while it has fewer than this many bytes of
-    /// a message. See [`RawInbound::exempt_small_messages`].
-    exempt_bytes: usize,
+    /// See [`RawInbound::skip_memory_queue`].
+    skips_queue: bool,
 }
 
 /// A complete message that is still compressed.
 enum Inflating {
-    /// Waiting for quota for the decompressed size.
+    /// Waiting for memory for the decompressed size.
     AwaitingQuota(Bytes, usize),
     /// Running on the blocking pool.
     Running(LocalFuture<Result<Bytes, InflateError>>),
-}
-
-/// The resources that a unary request holds while its handler runs.
-pub(crate) enum RequestGuard {
-    Charge(#[allow(dead_code, reason = "kept for its drop")] InboundCharge),
-    /// The whole reader. The memory quota was exhausted, so the reader still has to release the request's HTTP/2
-    /// flow-control window.
-    Stream(Box<Reader>),
-}
-
-impl RequestGuard {
-    /// Releases the flow-control window if there is quota.
-    pub(crate) fn release(&mut self, cx: &mut Context<'_>) {
-        if let RequestGuard::Stream(reader) = self {
-            reader.charge.release(reader.body.flow_control(), false, cx);
-        }
-    }
 }
 
 pub(crate) enum ReadError {
@@ -111,7 +102,9 @@ impl Reader {
         Reader {
             body,
             deframer: Deframer::new(shared.config().message_bytes_max),
-            charge: InboundCharge::new(&shared.memory),
+            memory: InboundCharge::new(&shared.memory),
+            is_admitted: false,
+            unreleased_bytes: 0,
             encoding,
             inflating: None,
             progress: ProgressRef::Own(Progress::new(shared.now.get())),
@@ -119,7 +112,7 @@ impl Reader {
             expects_half_close: shape == Shape::Unary,
             is_client_streaming: matches!(shape, Shape::Bidi | Shape::ClientStream),
             is_finished: false,
-            exempt_bytes: 0,
+            skips_queue: false,
         }
     }
 
@@ -134,18 +127,9 @@ impl Reader {
         progress
     }
 
-    /// Converts a finished reader to a guard that keeps the charge, and also the stream if its window is unreleased.
-    pub(crate) fn into_guard(self) -> RequestGuard {
-        if self.charge.has_unreleased_window() {
-            RequestGuard::Stream(Box::new(self))
-        } else {
-            RequestGuard::Charge(self.charge)
-        }
-    }
-
-    /// Frees the charge for the consumed messages.
-    pub(crate) fn discharge(&mut self) {
-        self.charge.discharge();
+    /// Returns the charge of a unary call, which lasts while its handler runs.
+    pub(crate) fn into_charge(mut self) -> Charge {
+        self.memory.charge.take()
     }
 
     /// Returns the next message, or `None` at the end of the stream.
@@ -154,10 +138,19 @@ impl Reader {
             if self.inflating.is_some() {
                 return self.poll_inflated(cx).map(|result| result.map(Some).map_err(ReadError::Failed));
             }
-            if let Some(message) = self.deframer.next_message().map_err(|error| ReadError::Failed(error.into()))? {
+            if !self.is_admitted
+                && let Some(len) = self.deframer.next_len().map_err(|error| ReadError::Failed(error.into()))?
+            {
+                ready!(self.poll_memory(len, cx));
+                self.is_admitted = true;
+            }
+            if self.is_admitted
+                && let Some(message) = self.deframer.next_message().map_err(|error| ReadError::Failed(error.into()))?
+            {
+                self.is_admitted = false;
+                self.memory.set_incomplete(false);
                 self.set_waiting(Waiting::No);
-                self.charge.finish_message();
-                self.charge.release(self.body.flow_control(), false, cx);
+                self.release_window();
                 if !message.is_compressed {
                     return Poll::Ready(Ok(Some(message.bytes)));
                 }
@@ -181,7 +174,8 @@ impl Reader {
             match self.body.poll_data(cx) {
                 Poll::Ready(Some(Ok(chunk))) => {
                     self.progress.since.set(self.shared.now.get());
-                    self.charge.record_received(chunk.len());
+                    add(&self.shared.memory.received, chunk.len() as u64);
+                    self.unreleased_bytes += chunk.len();
                     self.deframer.feed(chunk);
                 }
                 Poll::Ready(Some(Err(error))) => {
@@ -195,16 +189,12 @@ impl Reader {
                         self.is_finished = true;
                         return Poll::Ready(Err(ReadError::Failed(Status::unavailable("the server is shutting down"))));
                     }
-                    if self.deframer.partial_bytes() < self.exempt_bytes {
-                        self.charge.release_now(self.body.flow_control());
-                    } else {
-                        self.charge.release(self.body.flow_control(), is_inside, cx);
-                    }
-                    let expects_data = is_inside || self.expects_half_close;
-                    self.set_waiting(if expects_data {
-                        wait_reason(self.charge.queue_position())
-                    } else {
-                        Waiting::No
+                    self.release_window();
+                    self.memory.set_incomplete(self.is_admitted);
+                    self.set_waiting(match () {
+                        () if self.is_admitted && self.memory.charge.is_overdraft() => Waiting::Overdraft,
+                        () if is_inside || self.expects_half_close => Waiting::HalfSent,
+                        () => Waiting::No,
                     });
                     return Poll::Pending;
                 }
@@ -212,18 +202,38 @@ impl Reader {
         }
     }
 
-    /// Waits for quota, and then decompresses the message. A small message is decompressed inline.
+    /// Waits until the charge has grown by `len`.
+    fn poll_memory(&mut self, len: usize, cx: &mut Context<'_>) -> Poll<()> {
+        let is_unary = self.expects_half_close;
+        let bytes = self.memory.charge.bytes().max(if is_unary { CALL_BYTES } else { 0 }) + len as u64;
+        if self.skips_queue {
+            self.memory.charge.set(bytes);
+            return Poll::Ready(());
+        }
+        // The client of a stream goes on with its next messages.
+        let unread_bytes_max = if is_unary { len as u64 } else { u32::MAX.into() };
+        let has_waited = self.memory.is_waiting();
+        let admission = self.memory.poll_admission(bytes, unread_bytes_max, cx);
+        if has_waited != admission.is_pending() {
+            self.progress.since.set(self.shared.now.get());
+            self.set_waiting(if is_unary && !has_waited { Waiting::Memory } else { Waiting::No });
+        }
+        admission
+    }
+
+    /// Lets the client send as much again as it has sent.
+    fn release_window(&mut self) {
+        if self.unreleased_bytes > 0 {
+            // An error means that the stream is closed, and its window no longer matters.
+            let _ = self.body.flow_control().release_capacity(std::mem::take(&mut self.unreleased_bytes));
+        }
+    }
+
+    /// Waits for memory, and then decompresses the message. A small message is decompressed inline.
     fn poll_inflated(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         if let Some(Inflating::AwaitingQuota(message, len)) = &self.inflating {
             let (message, len) = (message.clone(), *len);
-            if !self.charge.reserve(len, cx) {
-                if self.progress.waiting.get() == Waiting::No {
-                    self.progress.since.set(self.shared.now.get());
-                }
-                self.set_waiting(wait_reason(self.charge.queue_position()));
-                return Poll::Pending;
-            }
-            self.set_waiting(Waiting::No);
+            ready!(self.poll_memory(len, cx));
             self.inflating = None;
             if len <= INLINE_INFLATE_BYTES_MAX {
                 return Poll::Ready(gzip::inflate(&message, len).map_err(Status::from));
@@ -259,36 +269,17 @@ impl Progress {
             Waiting::No => return None,
             Waiting::HalfSent => config.half_sent_timeout,
             Waiting::Memory => config.memory_wait,
-            Waiting::QueueHead => 2 * config.memory_wait,
+            Waiting::Overdraft => config.half_sent_timeout.min(2 * config.memory_wait),
         };
         Some(self.since.get() + timeout)
-    }
-
-    /// Returns the status for a wait that timed out.
-    pub(crate) fn timeout_status(&self) -> Status {
-        match self.waiting.get() {
-            Waiting::No | Waiting::HalfSent => Status::deadline_exceeded("timed out waiting for the rest of a message"),
-            Waiting::Memory | Waiting::QueueHead => {
-                Status::resource_exhausted("the request memory quota is exhausted; try again later")
-            }
-        }
-    }
-}
-
-/// Returns the wait reason of a reader that expects more data.
-fn wait_reason(position: QueuePosition) -> Waiting {
-    match position {
-        QueuePosition::NotQueued => Waiting::HalfSent,
-        QueuePosition::Queued => Waiting::Memory,
-        QueuePosition::Head => Waiting::QueueHead,
     }
 }
 
 impl RawInbound for Reader {
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         // The handler asks for another message, so it has consumed the previous one.
-        if self.inflating.is_none() {
-            self.discharge();
+        if !self.is_admitted && self.inflating.is_none() && !self.memory.is_waiting() {
+            self.memory.charge.set(0);
         }
         self.poll_next(cx).map(|result| match result {
             Ok(message) => message.map(Ok),
@@ -300,8 +291,12 @@ impl RawInbound for Reader {
         self.deframer.partial_bytes()
     }
 
-    fn exempt_small_messages(&mut self, bytes: usize) {
-        self.exempt_bytes = bytes;
+    fn skip_memory_queue(&mut self) {
+        self.skips_queue = true;
+    }
+
+    fn take_charge(&mut self) -> Option<Charge> {
+        Some(self.memory.charge.take())
     }
 
     fn accept_large_messages(&mut self, bytes: usize) {

@@ -22,7 +22,7 @@ pub(crate) struct CoreShared {
     pub(crate) router: Rc<Router>,
     pub(crate) http: Option<Rc<dyn HttpHandler>>,
     pub(crate) metrics: Rc<NetMetrics>,
-    pub(crate) memory: Rc<CoreMemory>,
+    pub(crate) memory: CoreMemory,
     /// The number of refused connections that are still open, so that their clients can read the refusal.
     pub(crate) refusals: Cell<u64>,
     pub(crate) reserve: super::reserve::Reserve,

@@ -12,9 +12,8 @@ use std::time::Duration;
 use base::Instant;
 
 use crate::config::ServerConfig;
+use crate::memory::DEFAULT_WINDOW_BYTES;
 
-/// HTTP/2's initial window.
-pub(super) const DEFAULT_WINDOW_BYTES: u32 = 65_535;
 /// The factor by which a window grows per round trip.
 const GROWTH_FACTOR: u32 = 4;
 /// A stream's window grows to at most this many times `stream_window_bytes`: 100 MiB/s at 150 ms by default.
@@ -74,6 +73,11 @@ impl WindowTuner {
     /// Keeps the window of a low-traffic connection at `bytes`.
     pub(super) fn limit(&mut self, bytes: u32) {
         self.bytes_max = bytes.min(self.bytes);
+    }
+
+    /// Returns the window of a stream.
+    pub(super) fn stream_bytes(&self) -> u32 {
+        self.stream_bytes
     }
 
     pub(super) fn is_probing(&self) -> bool {

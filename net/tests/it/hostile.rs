@@ -278,7 +278,7 @@ fn a_partial_message_fails_only_its_call() {
 #[test]
 fn a_client_that_does_not_read_uses_bounded_memory_and_is_dropped() {
     let config = ServerConfig {
-        connection_outbound_bytes: 8 << 20,
+        core_outbound_bytes: 16 << 20,
         stalled_write_timeout: Duration::from_secs(2),
         half_sent_timeout: TIMEOUT,
         ..short_timeouts()
@@ -342,7 +342,6 @@ fn a_handler_that_streams_waits_for_a_slow_reader() {
 #[test]
 fn requests_over_the_quota_wait_and_then_are_refused() {
     let config = ServerConfig {
-        connection_inbound_bytes: 4 << 20,
         core_inbound_bytes: 4 << 20,
         connection_window_bytes: 4 << 20,
         stream_window_bytes: 1 << 20,
@@ -388,10 +387,56 @@ fn requests_over_the_quota_wait_and_then_are_refused() {
 }
 
 #[test]
+fn large_calls_that_share_connections_wait_their_turn() {
+    const QUOTA: u64 = 8 << 20;
+    const MESSAGE: usize = 3 << 20;
+    let config = ServerConfig {
+        core_inbound_bytes: QUOTA,
+        connection_window_bytes: 2 << 20,
+        stream_window_bytes: 1 << 20,
+        memory_wait: TIMEOUT,
+        ..ServerConfig::default()
+    };
+    on_each(config, |server| {
+        block_on(async {
+            let mut calls = Vec::new();
+            for _ in 0..4 {
+                let client = Client::connect(server.address).await;
+                calls.extend([(); 6].map(|()| {
+                    let client = client.clone();
+                    tokio::spawn(async move { client.call("/test.Test/Echo", vec![1; MESSAGE]).await })
+                }));
+            }
+            while !calls.iter().all(tokio::task::JoinHandle::is_finished) {
+                assert!(server.metric("inbound_bytes") <= QUOTA + MESSAGE as u64 + (1 << 20));
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            for call in calls {
+                assert_eq!(call.await.expect("no panic").expect("a response").len(), MESSAGE);
+            }
+        });
+    });
+}
+
+#[test]
+fn without_a_loan_a_waiting_call_gives_its_window_to_an_admitted_one() {
+    let config = ServerConfig { core_inbound_bytes: 1 << 20, core_window_bytes: 0, ..ServerConfig::default() };
+    on_each(config, |server| {
+        let (mut raw, whole) = (Raw::handshake(server.address, &[]), message(&vec![0; 2 << 20]));
+        for stream in [1, 3] {
+            raw.send(&frame(HEADERS, END_HEADERS, stream, &call("/test.Test/Echo")));
+            raw.send(&frame(DATA, 0, stream, &whole[..16_000]));
+        }
+        server.wait_for("refused_total", |count| count == 1);
+        server.wait_for("streams", |open| open == 1);
+        assert!(server.metric("inbound_bytes") > 2 << 20, "the first message has the overdraft");
+    });
+}
+
+#[test]
 fn partial_messages_use_bounded_memory() {
     let config = ServerConfig {
         core_inbound_bytes: 16 << 20,
-        connection_inbound_bytes: 4 << 20,
         core_window_bytes: 32 << 20,
         connection_window_bytes: 1 << 20,
         ..short_timeouts()
@@ -418,12 +463,8 @@ fn partial_messages_use_bounded_memory() {
 fn decompressed_messages_are_charged_to_the_quota() {
     const BUDGET: u64 = 8 << 20;
     const MESSAGE: usize = 4 << 20;
-    let config = ServerConfig {
-        connection_inbound_bytes: BUDGET,
-        core_inbound_bytes: BUDGET,
-        memory_wait: Duration::from_secs(300),
-        ..ServerConfig::default()
-    };
+    let config =
+        ServerConfig { core_inbound_bytes: BUDGET, memory_wait: Duration::from_secs(300), ..ServerConfig::default() };
     on_each(config, |server| {
         block_on(async {
             let mut client = Client::connect(server.address).await;

@@ -122,7 +122,7 @@ fn an_unfinished_body_times_out() {
 
 #[test]
 fn requests_wait_for_outbound_quota() {
-    let config = ServerConfig { connection_outbound_bytes: 1000, ..ServerConfig::default() };
+    let config = ServerConfig { core_outbound_bytes: 1000, ..ServerConfig::default() };
     on_each(config, async |_, client| {
         let (body, mut readers) = (Bytes::from("x".repeat(100_000)), Vec::new());
         for _ in 0..20 {

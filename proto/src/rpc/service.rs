@@ -36,6 +36,12 @@ pub trait Service: 'static {
     /// Handles a unary call. Fails with UNIMPLEMENTED if the method is not unary.
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>>;
 
+    /// Returns the response that makes the client of a unary method try again later, if the protocol has one. The
+    /// transport sends it instead of RESOURCE_EXHAUSTED when it has no memory for the request.
+    fn busy_response(&self, _method: &str, _reason: &str) -> Option<Bytes> {
+        None
+    }
+
     /// Handles a streaming call. The result is the call's status, which is sent after the last response. Fails with
     /// UNIMPLEMENTED if the method is unary.
     fn stream(

@@ -20,9 +20,14 @@ pub trait RawInbound {
         0
     }
 
-    /// Makes a server keep reading messages below this size while its memory quota for requests is exhausted. Raft
-    /// streams use it, so that small Raft messages still arrive under overload.
-    fn exempt_small_messages(&mut self, _bytes: usize) {}
+    /// Makes a server read this stream without waiting for memory. Raft streams use it, because the requests that hold
+    /// the memory wait for their messages.
+    fn skip_memory_queue(&mut self) {}
+
+    /// Takes the charge for the last message, which otherwise ends at the next poll. Without a quota, there is none.
+    fn take_charge(&mut self) -> Option<base::quota::Charge> {
+        None
+    }
 
     /// Makes a server accept uncompressed messages up to this size, even if its own limit is lower.
     fn accept_large_messages(&mut self, _bytes: usize) {}

@@ -8,9 +8,7 @@ use bytes::Bytes;
 use proto::raft_serverpb::Done;
 use proto::rpc::{CallContext, Code, Inbound, Outbound, RawInbound, RawOutbound, Status};
 
-use shard::{
-    CLUSTER_ID_KEY, CoreHost, RaftClient, RaftMessages, SMALL_BATCH_BYTES, TO_STORE_ID_KEY, decode_frame, snapshot,
-};
+use shard::{CLUSTER_ID_KEY, CoreHost, RaftClient, RaftMessages, TO_STORE_ID_KEY, decode_frame, snapshot};
 
 /// Messages to receive before yielding to other tasks.
 const MESSAGES_PER_PASS: usize = 256;
@@ -41,8 +39,8 @@ pub(super) async fn serve(
     mut inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
+    inbound.skip_memory_queue();
     if method != "Snapshot" {
-        inbound.exempt_small_messages(SMALL_BATCH_BYTES);
         inbound.accept_large_messages(RaftClient::BATCH_BYTES_MAX);
     }
     let done = match method.as_str() {

@@ -44,6 +44,9 @@ impl RemoteShard {
     }
 }
 
+/// A longer round trip is a stall, which should prolong no wait.
+const LONGEST_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+
 /// The state of the link to one store.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Link {
@@ -55,6 +58,8 @@ pub(super) struct Link {
     /// Rounds since that beacon.
     pub(super) silent_rounds: u32,
     pub(super) round_trip: RoundTrip,
+    /// The last sample of that, which includes the time in queues.
+    pub(super) last_round_trip: Duration,
     /// The most ticks that the store's awake peers skip between two of their own.
     pub(super) skipped_ticks: u32,
     pub(super) disk_usage: disk_usage::DiskUsage,
@@ -140,6 +145,12 @@ impl Links {
     pub(crate) fn round_trip(&self, region: &metapb::Region) -> Duration {
         let links = region.peers.iter().filter_map(|peer| self.stores.get(&StoreId(peer.store_id)));
         links.map(|link| link.round_trip.estimate()).max().unwrap_or_default()
+    }
+
+    /// Returns the longest current round trip to a reachable store.
+    pub(super) fn longest_round_trip(&self) -> Duration {
+        let reachable = self.stores.iter().filter(|(store, _)| self.is_reachable(**store));
+        reachable.map(|(_, link)| link.last_round_trip).max().unwrap_or_default().min(LONGEST_ROUND_TRIP_MAX)
     }
 
     /// Returns the round trip within which a quorum of `region` responds.

@@ -7,6 +7,7 @@
 //! Liveness decides only when peers wake up. Leases rest on the [promises](super::promises) that beacons also carry.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use base::{Instant, ShardId, StoreId};
@@ -73,6 +74,8 @@ struct Beacon {
 pub(crate) struct Liveness {
     state: Mutex<State>,
     pub(crate) time: ClusterTime,
+    /// That of the reachable stores, as of the last round.
+    longest_round_trip_nanos: AtomicU64,
 }
 
 #[derive(Default)]
@@ -117,6 +120,10 @@ pub(crate) struct LivenessTick {
 impl Liveness {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock()
+    }
+
+    pub(crate) fn longest_round_trip(&self) -> Duration {
+        Duration::from_nanos(self.longest_round_trip_nanos.load(Ordering::Relaxed))
     }
 
     /// Lets the beacons list `shard`, as hung until its first tick.
@@ -193,6 +200,9 @@ impl Liveness {
         let beacons = if is_due { state.run_round(config, now, time) } else { Vec::new() };
         let links = state.published.clone();
         drop(state);
+        if is_due {
+            self.longest_round_trip_nanos.store(links.longest_round_trip().as_nanos() as u64, Ordering::Relaxed);
+        }
         let beacons = beacons.iter().map(|(to, beacon)| (*to, envelope(store, *to, beacon))).collect();
         LivenessTick { links, beacons, was_hung }
     }
@@ -222,7 +232,8 @@ impl Liveness {
         link.skipped_ticks = beacon.skipped_ticks.min(SKIPPED_TICKS_MAX);
         let is_heard = beacon.heard_incarnation != 0 && beacon.heard_incarnation == state.incarnation;
         if is_heard {
-            link.round_trip.record(Duration::from_nanos(now.0.saturating_sub(beacon.echo_nanos)));
+            link.last_round_trip = Duration::from_nanos(now.0.saturating_sub(beacon.echo_nanos));
+            link.round_trip.record(link.last_round_trip);
         }
         if let Some(update) = beacon.promises.take().filter(|_| is_heard) {
             link.promises.receive(update, now);

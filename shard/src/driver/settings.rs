@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use crate::read::cached_runs::evict_idle_runs;
+use crate::read::cache_sizes::{resize_ranges, resize_rows};
 use crate::state::{Background, Shard};
 use crate::types::ShardConfig;
 
@@ -19,13 +19,9 @@ pub async fn change_settings(shard: &Rc<Shard>, settings: ShardConfig) {
         shard.run_state.wake(Background::Scrub);
     }
     if settings.range_cache.bytes_max != before.range_cache.bytes_max {
-        shard.range_cache().resize(settings.range_cache.bytes_max);
-        evict_idle_runs(shard);
+        resize_ranges(shard, settings.range_cache.bytes_max);
     }
     if settings.row_cache_bytes != before.row_cache_bytes {
-        for table in shard.read_cache.resize_rows(&shard.ctx, settings.row_cache_bytes) {
-            drop(table);
-            executor::yield_now().await;
-        }
+        resize_rows(shard, settings.row_cache_bytes).await;
     }
 }

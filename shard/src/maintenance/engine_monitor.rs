@@ -22,8 +22,10 @@ pub(crate) async fn watch_engine(shard: Rc<Shard>) {
     let (mut file_bytes, mut next_flush) = (0, Instant::default());
     let (mut written_at, mut flushed_for_scans) = (executor::now(), 0);
     let lock_index = LockIndexLoader::new();
+    let mut cache_sizes = crate::read::cache_sizes::CacheSizes::new(shard.clone());
     while !shard.run_state.is_closing() {
         lock_index.start_if_due(&shard);
+        cache_sizes.adjust().await;
         crate::read::cached_runs::evict_idle_runs(&shard);
         let engine = shard.ctx.engine.clone();
         let poll = move || {

@@ -1,5 +1,6 @@
 //! Reads that need a lease, a read index or a safe timestamp, and the reads that fill caches.
 
+pub(crate) mod cache_sizes;
 pub(crate) mod cached_runs;
 pub(crate) mod hibernating;
 pub(crate) mod read_index;

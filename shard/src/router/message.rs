@@ -28,6 +28,13 @@ pub enum CoreMessage {
 pub enum RemoteResponse {
     /// The encoded response.
     Bytes(Bytes),
+    /// A `ServerIsBusy` response, which the connection's core holds back for `hold_ms`.
+    Rejected {
+        /// The encoded response.
+        response: Bytes,
+        /// Slows down a client that retries at once.
+        hold_ms: u32,
+    },
     /// The region is not on that core, or cannot serve yet. Nothing was done, and the request must be routed again.
     NeedsReroute(RegionId),
     /// The command may or may not be applied. Clients understand this only as a failed RPC.
@@ -64,7 +71,7 @@ pub struct RequestTimes {
     pub origin: Origin,
 }
 
-/// The client of a request, for metering. The default is the node itself.
+/// The client of a request, for metering and for its share of memory. The default is the node itself.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
     /// The node's number for the client's user, or 0.
@@ -78,6 +85,13 @@ pub struct Origin {
 }
 
 impl Origin {
+    /// Returns the origin of a client at `address`, without its user.
+    pub fn at(address: Option<std::net::SocketAddr>) -> Origin {
+        let (host, port) =
+            (address.map(|address| address.ip().to_canonical()), address.map_or(0, |address| address.port()));
+        Origin { host, port, ..Origin::default() }
+    }
+
     /// Returns the origin of the requests that the node makes to serve one from this origin.
     pub fn nested(self) -> Origin {
         Origin { is_nested: true, ..self }

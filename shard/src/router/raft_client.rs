@@ -42,8 +42,6 @@ use queue::Queue;
 const DATA_BATCH_BYTES: usize = 1 << 20;
 /// Bytes of other messages in one batch.
 const CONTROL_BATCH_BYTES: usize = 64 << 10;
-/// A receiver reads batches up to this size even if clients have exhausted its memory quota for requests.
-pub const SMALL_BATCH_BYTES: usize = 4 * CONTROL_BATCH_BYTES;
 /// Bytes of control messages queued per store: several ticks' heartbeats for 10,000 regions.
 const CONTROL_QUEUE_BYTES: usize = 8 << 20;
 /// The most bytes of region bounds in a message on the control connection. One split can start a thousand elections.

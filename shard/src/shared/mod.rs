@@ -2,6 +2,7 @@
 //!
 //! A get, a put, a commit or a Raft batch must not wait for another core here. They use atomics and published values.
 
+pub(crate) mod cache_pool;
 pub(crate) mod destroyed_ranges;
 pub(crate) mod disk_usage;
 pub(crate) mod gap_switch;

@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use base::TokenBucket;
 use engine::DiskBudget;
 
 use crate::beacon::liveness::Liveness;
+use crate::shared::cache_pool::CachePool;
 use crate::shared::destroyed_ranges::DestroyedRanges;
 use crate::shared::disk_usage::DiskGauge;
 use crate::shared::gap_switch::GapSwitch;
@@ -72,8 +74,13 @@ pub struct NodeResources {
     /// The beacons to and from other stores.
     pub(crate) liveness: Liveness,
     pub(crate) log_budget: LogBudget,
+    pub(crate) row_caches: CachePool,
+    pub(crate) range_caches: CachePool,
     pub(crate) peers: Arc<PeerRegistry>,
 }
+
+/// A merge commits two entries and then drains its source. A leader transfer takes fewer.
+const HANDOVER_ROUND_TRIPS: u32 = 5;
 
 /// Tells the other stores, until it is dropped, that this node gets no timestamps from PD.
 struct PdOutage<'a>(&'a Liveness);
@@ -100,6 +107,16 @@ impl NodeResources {
         self.liveness.unheard_stores(ticks)
     }
 
+    /// Returns the longest round trip to a store that shares a region with this one.
+    pub fn longest_round_trip(&self) -> Duration {
+        self.liveness.longest_round_trip()
+    }
+
+    /// Returns what long links add to a merge, a migration or a leader transfer.
+    pub fn handover_time(&self) -> Duration {
+        HANDOVER_ROUND_TRIPS * self.longest_round_trip()
+    }
+
     /// Creates the resources of a node with the given rate limiters.
     pub fn new(snapshot_io: TokenBucket, gc_io: TokenBucket, disk_budget: Arc<DiskBudget>) -> Arc<NodeResources> {
         let (disk, storage, stalls, lock_bytes, staging, import_switches, liveness) = Default::default();
@@ -113,6 +130,8 @@ impl NodeResources {
             rewrite_pause_end: AtomicU64::new(0),
             size_scan_io: TokenBucket::new(gc_io.rate(), gc_io.rate() / 10),
             gc_io,
+            row_caches: CachePool::default(),
+            range_caches: CachePool::default(),
             gc_backlog: GcBacklog::default(),
             gc_ratio: NodeResources::DEFAULT_GC_RATIO.to_bits().into(),
             is_gc_stopped_in_cluster: AtomicBool::new(false),

@@ -18,7 +18,24 @@ const ACQUIRED_PER_SLICE: usize = 256;
 /// The latches of one core.
 #[derive(Default)]
 pub struct Latches {
-    held: RefCell<HashMap<u64, VecDeque<oneshot::Sender<()>>, FixedState>>,
+    held: RefCell<HashMap<u64, Waiters, FixedState>>,
+}
+
+/// The commands that wait for one latch, each with its size.
+#[derive(Default)]
+struct Waiters {
+    queue: VecDeque<(oneshot::Sender<()>, u64)>,
+    bytes: u64,
+}
+
+impl Waiters {
+    /// Passes the latch to the first waiter that was not cancelled. Returns whether there was one.
+    fn pass_on(&mut self) -> bool {
+        std::iter::from_fn(|| self.queue.pop_front()).any(|(next, bytes)| {
+            self.bytes -= bytes;
+            next.send(()).is_ok()
+        })
+    }
 }
 
 /// The latches of some keys. All callers acquire them in the same order, which prevents deadlocks.
@@ -54,7 +71,17 @@ impl Latches {
     }
 
     /// Acquires a set of latches.
-    pub async fn acquire(self: &Rc<Self>, LatchSet(slots): LatchSet) -> LatchGuard {
+    pub async fn acquire(self: &Rc<Self>, set: LatchSet) -> LatchGuard {
+        self.acquire_for(set, 0, u64::MAX).await.expect("there is no limit")
+    }
+
+    /// Acquires a set of latches for a command of `bytes`. Fails instead of waiting behind more than `queue_bytes_max`.
+    pub async fn acquire_for(
+        self: &Rc<Self>,
+        LatchSet(slots): LatchSet,
+        bytes: u64,
+        queue_bytes_max: u64,
+    ) -> Option<LatchGuard> {
         // Growing in steps would rehash the latches that this call has acquired.
         self.held.borrow_mut().reserve(slots.len());
         let is_large = slots.len() > LATCHES_PER_SLICE;
@@ -64,12 +91,14 @@ impl Latches {
                 let mut held = self.held.borrow_mut();
                 match held.get_mut(&slot) {
                     None => {
-                        held.insert(slot, VecDeque::new());
+                        held.insert(slot, Waiters::default());
                         None
                     }
+                    Some(waiting) if waiting.bytes > queue_bytes_max => return None,
                     Some(waiting) => {
                         let (sender, receiver) = oneshot::channel();
-                        waiting.push_back(sender);
+                        waiting.queue.push_back((sender, bytes));
+                        waiting.bytes += bytes;
                         Some(receiver)
                     }
                 }
@@ -85,15 +114,14 @@ impl Latches {
                 executor::yield_now().await;
             }
         }
-        guard
+        Some(guard)
     }
 
     fn release(&self, slots: &[u64]) {
         let mut held = self.held.borrow_mut();
         for slot in slots {
             let Entry::Occupied(mut waiting) = held.entry(*slot) else { continue };
-            // Skip waiters that were cancelled.
-            if !std::iter::from_fn(|| waiting.get_mut().pop_front()).any(|next| next.send(()).is_ok()) {
+            if !waiting.get_mut().pass_on() {
                 waiting.remove();
             }
         }
@@ -161,5 +189,20 @@ mod tests {
             drop(release);
             assert!(latches.is_empty());
         });
+    }
+
+    #[test]
+    fn a_full_queue_refuses_a_command_and_frees_its_other_latches() {
+        use futures_util::FutureExt as _;
+
+        let latches = Rc::new(Latches::default());
+        let acquire = |keys: &[&str]| Box::pin(latches.acquire_for(LatchSet::of(keys), 60, 100));
+        let first = acquire(&["hot"]).now_or_never().expect("a free latch");
+        let mut waiting = [(); 2].map(|()| acquire(&["hot"]));
+        assert!(waiting.iter_mut().all(|waiter| waiter.now_or_never().is_none()));
+        assert!(matches!(acquire(&["a", "b", "hot", "c"]).now_or_never(), Some(None)));
+        assert!(matches!(acquire(&["a", "b", "c"]).now_or_never(), Some(Some(_))));
+        drop(first);
+        assert!(acquire(&["hot"]).now_or_never().is_none(), "it waits again");
     }
 }

@@ -13,13 +13,16 @@ use proto::metapb;
 
 use crate::context::ShardContext;
 use crate::state::plan_registry::{PlanRegistry, RangeChange};
-use crate::state::range_cache::{RangeCache, written_ranges};
+use crate::state::range_cache::RangeCache;
 use crate::state::row_cache::{KeyKind, Row, RowCache};
 use crate::state::write_times::{WriteTimes, newest_record_ts};
 use crate::types::{InjectedBug, add};
 
 /// When the cache is nearly full, one in this many misses is admitted.
 const ADMIT_ONE_IN: u64 = 4;
+
+/// The changes of a large write that are invalidated without a yield.
+const CHANGES_PER_SLICE: usize = 512;
 
 /// A point-in-time view of a region for one read.
 pub struct RegionRead {
@@ -81,7 +84,7 @@ impl ReadCache {
         self.rows.borrow_mut().invalidate_all();
     }
 
-    /// Empties the row cache and sets its capacity. Returns the old rows in parts that are quick to drop.
+    /// Sets the capacity of the row cache. Returns the rows that it has lost, in parts that are quick to drop.
     pub(crate) fn resize_rows(&self, ctx: &ShardContext, bytes_max: u64) -> Vec<impl Sized + use<>> {
         self.rows.borrow_mut().resize(bytes_max, ctx.seed)
     }
@@ -149,10 +152,10 @@ impl ReadCache {
         let count = batch.count() as u64;
         let mut rows = self.rows.borrow_mut();
         if !ctx.config.is_injected(InjectedBug::StaleRowCache) {
-            rows.invalidate(&batch);
+            rows.invalidate(batch.ops());
         }
         if !ctx.config.is_injected(InjectedBug::RangeCacheIgnoresWrites) {
-            self.ranges.borrow_mut().invalidate(&batch);
+            self.ranges.borrow_mut().invalidate(batch.ops());
         }
         if !ctx.config.is_injected(InjectedBug::WriteTimesIgnoreWrites) {
             self.write_times.borrow_mut().record(&batch);
@@ -162,19 +165,33 @@ impl ReadCache {
         Ok(())
     }
 
-    /// Writes `batch` on the blocking pool, and invalidates its runs. The row cache notices the write by itself.
+    /// Like [`ReadCache::write_through`], on the blocking pool.
     pub(crate) async fn write_in_pool(&self, ctx: &ShardContext, batch: EncodedBatch) -> Result<(), WriteError> {
+        self.rows.borrow_mut().begin_pool_write();
         self.ranges.borrow_mut().begin_pool_write();
         self.write_times.borrow_mut().begin_pool_write();
-        let engine = ctx.engine.clone();
-        let write =
-            move || (written_ranges(&batch), newest_record_ts(&batch), engine.write(batch, WriteMode::Blocking));
-        let (mut changed, newest_ts, written) = executor::blocking(Class::Raft, write).await;
-        if ctx.config.is_injected(InjectedBug::RangeCacheIgnoresPoolWrites) {
-            changed.clear();
-        }
-        self.ranges.borrow_mut().end_pool_write(&changed);
+        self.invalidate_in_slices(ctx, &batch).await;
+        let (engine, count) = (ctx.engine.clone(), batch.count() as u64);
+        let write = move || (newest_record_ts(&batch), engine.write(batch, WriteMode::Blocking));
+        let (newest_ts, written) = executor::blocking(Class::Raft, write).await;
+        self.rows.borrow_mut().end_pool_write(if written.is_ok() { count } else { 0 }, ctx.engine.last_sequence());
+        self.ranges.borrow_mut().end_pool_write();
         self.write_times.borrow_mut().end_pool_write(newest_ts);
         written
+    }
+
+    async fn invalidate_in_slices(&self, ctx: &ShardContext, batch: &EncodedBatch) {
+        let mut changes = batch.ops();
+        while !self.rows.borrow().is_empty() || !self.ranges.borrow().is_empty() {
+            let slice: Vec<_> = changes.by_ref().take(CHANGES_PER_SLICE).collect();
+            self.rows.borrow_mut().invalidate(slice.iter().copied());
+            if !ctx.config.is_injected(InjectedBug::RangeCacheIgnoresPoolWrites) {
+                self.ranges.borrow_mut().invalidate(slice.iter().copied());
+            }
+            if slice.len() < CHANGES_PER_SLICE {
+                return;
+            }
+            executor::yield_now().await;
+        }
     }
 }

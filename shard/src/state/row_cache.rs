@@ -3,8 +3,11 @@
 //! A row is a raw key's value, or an unlocked transactional key's newest committed value. Missing keys are not cached.
 //!
 //! All rows belong to one engine sequence number, and only reads at exactly that number hit or fill the cache. A write
-//! from the core first invalidates its keys, and then advances the number by its count of changes. If the engine is
-//! further ahead, the blocking pool has written, and all rows are invalidated. An SST ingestion may not advance the
+//! from the core first invalidates its keys, and then advances the number by its count of changes. So does a large
+//! write on the blocking pool, during which nothing is cached. If the engine is further ahead, another thread has written,
+//! and all rows are invalidated.
+//!
+//! An SST ingestion may not advance the
 //! number. An import therefore invalidates all rows itself. A Raft snapshot deletes its range first, which advances the
 //! number, and the range is not read until the ingestion has finished.
 
@@ -12,7 +15,7 @@ use std::rc::Rc;
 
 use base::keys;
 use bytes::Bytes;
-use engine::{BatchOp, EncodedBatch};
+use engine::BatchOp;
 use mvcc::Cf;
 use mvcc::txn::TimeStamp;
 
@@ -43,6 +46,8 @@ pub(crate) struct RowCache {
     sequence: u64,
     /// Rows of earlier generations are invalid, and are evicted over time.
     generation: u64,
+    /// Writes in flight on the blocking pool. A row that is read meanwhile may be one that they change.
+    pool_writes: u32,
     versioned_raw_keys: bool,
 }
 
@@ -50,17 +55,31 @@ impl RowCache {
     /// Creates a cache of about `bytes_max`; 0 disables it. Eviction is deterministic for a given `seed`.
     pub(crate) fn new(bytes_max: u64, versioned_raw_keys: bool, seed: u64) -> RowCache {
         let cache = RowTable::new(bytes_max, seed);
-        RowCache { cache, recent: RecentReads::default(), sequence: 0, generation: 0, versioned_raw_keys }
+        RowCache {
+            cache,
+            recent: RecentReads::default(),
+            sequence: 0,
+            generation: 0,
+            pool_writes: 0,
+            versioned_raw_keys,
+        }
     }
 
-    /// Starts over with a table of about `bytes_max`, because a row's place depends on the size. Returns the old parts.
+    /// Sets the capacity. If the table cannot simply take it, starts over with another, and returns the old one's parts.
     pub(crate) fn resize(&mut self, bytes_max: u64, seed: u64) -> Vec<impl Sized + use<>> {
+        if self.cache.try_resize(bytes_max) {
+            return Vec::new();
+        }
         std::mem::replace(&mut self.cache, RowTable::new(bytes_max, seed)).into_parts()
     }
 
     /// Returns the memory in use, including invalidated rows.
     pub(crate) fn bytes(&self) -> u64 {
         self.cache.bytes()
+    }
+
+    pub(crate) fn capacity(&self) -> u64 {
+        self.cache.capacity()
     }
 
     /// Returns whether every miss is admitted. The last eighth of the capacity is reserved for frequently read keys.
@@ -102,18 +121,26 @@ impl RowCache {
 
     /// Returns whether the result of a read at `sequence` may be cached. Catches up with untracked writes before it.
     fn accepts(&mut self, sequence: u64) -> bool {
+        if self.pool_writes > 0 {
+            return false;
+        }
         if sequence > self.sequence {
             self.advance(0, sequence);
         }
         sequence == self.sequence && self.cache.capacity() > 0
     }
 
-    /// Removes the rows that `batch` is about to change.
-    pub(crate) fn invalidate(&mut self, batch: &EncodedBatch) {
-        if self.bytes() == 0 && self.recent.is_empty() {
+    /// Returns whether no write has anything to invalidate.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes() == 0 && self.recent.is_empty()
+    }
+
+    /// Removes the rows that are about to change.
+    pub(crate) fn invalidate<'a>(&mut self, changes: impl IntoIterator<Item = BatchOp<'a>>) {
+        if self.is_empty() {
             return;
         }
-        for change in batch.ops() {
+        for change in changes {
             let (cf, key) = match change {
                 BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => (cf, key),
                 BatchOp::DeleteRange(Cf::Raft, ..) => continue,
@@ -132,6 +159,17 @@ impl RowCache {
                 self.recent.remove(key);
             }
         }
+    }
+
+    /// Call it before invalidating the keys of the write.
+    pub(crate) fn begin_pool_write(&mut self) {
+        self.pool_writes += 1;
+    }
+
+    /// The arguments are those of [`RowCache::advance`].
+    pub(crate) fn end_pool_write(&mut self, count: u64, sequence: u64) {
+        self.pool_writes -= 1;
+        self.advance(count, sequence);
     }
 
     pub(crate) fn invalidate_all(&mut self) {
@@ -176,7 +214,7 @@ mod tests {
     }
 
     fn write(rows: &mut RowCache, batch: &EncodedBatch, sequence: u64) {
-        rows.invalidate(batch);
+        rows.invalidate(batch.ops());
         rows.advance(batch.count() as u64, sequence);
     }
 
@@ -200,6 +238,32 @@ mod tests {
         batch.delete_data(Cf::Lock, b"a");
         write(&mut rows, &batch, 14);
         assert_eq!(found(&rows, 14), [false, true, false, false]);
+    }
+
+    #[test]
+    fn a_pool_write_invalidates_only_its_keys() {
+        let mut batch = EncodedBatch::new();
+        batch.put_data(Cf::Default, b"a", b"three");
+        for (sequence, expected) in [(11, [false, true, true, true]), (12, [false; 4])] {
+            let mut rows = filled();
+            rows.begin_pool_write();
+            rows.invalidate(batch.ops());
+            // Reads finish before and after the engine has taken the write.
+            rows.insert(10, KeyKind::Raw, b"a", &row("one"));
+            rows.insert(11, KeyKind::Raw, b"c", &row("four"));
+            assert_eq!((found(&rows, 10), found(&rows, 11)), ([false, true, true, true], [false; 4]));
+            rows.end_pool_write(1, sequence);
+            assert_eq!(found(&rows, sequence), expected);
+        }
+    }
+
+    #[test]
+    fn rows_that_fit_survive_a_moderate_change_of_the_capacity() {
+        let mut rows = filled();
+        for (capacity, is_kept) in [(4 << 20, true), (256 << 10, true), (64 << 20, false)] {
+            rows.resize(capacity, 1);
+            assert_eq!((rows.capacity(), found(&rows, 10)), (capacity, [is_kept; 4]));
+        }
     }
 
     #[test]

@@ -4,14 +4,17 @@
 //! rows are therefore spread over many small tables, each with its own share of the capacity.
 
 use std::hash::{BuildHasher, Hash, Hasher};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use base::hash;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{Equivalent, Weighter};
 
-/// The largest capacity of one table, which then holds at most about 5,000 rows.
+/// The largest capacity of a new table, which then holds at most about 5,000 rows.
 const PART_BYTES_MAX: u64 = 1 << 20;
+/// The capacities that a table can take later. A smaller one would reject large rows.
+const RESIZED_PART_BYTES: RangeInclusive<u64> = PART_BYTES_MAX / 8..=PART_BYTES_MAX * 4;
 
 /// Overhead per row: an allocation and a cache slot.
 const ROW_OVERHEAD_BYTES: usize = 192;
@@ -45,6 +48,17 @@ impl RowTable {
         let count = capacity.div_ceil(PART_BYTES_MAX).max(1);
         let part = |_| Cache::with(capacity / count, Weight, SeededState(seed), DefaultLifecycle::default());
         RowTable { parts: (0..count).map(part).collect(), bytes: 0, capacity }
+    }
+
+    /// Changes the capacity if the rows fit. Evicting only some of them would leave the allocator's pages in use.
+    pub(super) fn try_resize(&mut self, capacity: u64) -> bool {
+        let each = capacity / self.parts.len() as u64;
+        if self.bytes > capacity || !RESIZED_PART_BYTES.contains(&each) {
+            return false;
+        }
+        self.parts.iter_mut().for_each(|part| part.set_capacity(each));
+        (self.bytes, self.capacity) = (self.parts.iter().map(Part::weight).sum(), capacity);
+        true
     }
 
     pub(super) fn into_parts(self) -> Vec<impl Sized> {

@@ -13,7 +13,7 @@ Command = tikv.BatchCommandsRequest.Request
 _FIELD_OF = {field.message_type.full_name: field.name for field in Command.DESCRIPTOR.fields}
 
 
-def _command(request: Optional[Message]) -> Command:
+def command(request: Optional[Message]) -> Command:
     """`None` is a request without a command."""
     return Command() if request is None else Command(**{_FIELD_OF[request.DESCRIPTOR.full_name]: request})
 
@@ -42,7 +42,7 @@ class Stream:
 
     def send(self, requests: Iterable[Optional[Message]]) -> "list[int]":
         """Sends one message; the numbers of its requests."""
-        commands = [_command(request) for request in requests]
+        commands = [command(request) for request in requests]
         numbers = list(range(self._next, self._next + len(commands)))
         self._next += len(commands)
         self._messages.put(tikv.BatchCommandsRequest(requests=commands, request_ids=numbers))

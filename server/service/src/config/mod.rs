@@ -13,11 +13,11 @@ pub use self::metering::MeteringConfig;
 /// The settings that only the services read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct ServiceConfig {
-    /// Bytes of large requests that a core processes at a time.
-    #[default(256 << 20)]
-    pub request_bytes: u64,
-    /// Bytes of responses that a core buffers until their sockets accept them.
-    #[default(256 << 20)]
+    /// Bytes of requests that may wait for one latch. It is half of what one connection may hold.
+    #[default(192 << 20)]
+    pub latch_queue_bytes: u64,
+    /// Bytes of responses that a core builds, or buffers until their sockets accept them.
+    #[default(512 << 20)]
     pub response_bytes: u64,
     /// Maximum size of a coprocessor result. Encoding one takes twice its size.
     #[default(1 << 30)]

@@ -75,6 +75,10 @@ impl Service for Forwarding {
         self.local.shape(method)
     }
 
+    fn busy_response(&self, method: &str, reason: &str) -> Option<Bytes> {
+        self.local.busy_response(method, reason)
+    }
+
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         let Some(address) = forwarded_host(&cx) else { return self.local.unary(method, cx, request) };
         let (stores, method) = (self.stores.clone(), method.to_owned());

@@ -21,7 +21,7 @@ fn with_account(mut request: Request, tag: u32, body: Bytes) -> LocalFuture<Remo
     let mut work = commands::execute(request, tag, body);
     Box::pin(async move {
         let response = account.time(std::pin::Pin::new(&mut work)).await;
-        if let RemoteResponse::Bytes(encoded) = &response
+        if let RemoteResponse::Bytes(encoded) | RemoteResponse::Rejected { response: encoded, .. } = &response
             && !is_nested
         {
             let response_bytes = encoded.len() as u64;

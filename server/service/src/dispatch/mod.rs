@@ -98,6 +98,10 @@ impl Service for ServiceHandle {
         }
     }
 
+    fn busy_response(&self, method: &str, reason: &str) -> Option<Bytes> {
+        command::by_name(method).map(|tag| refusal::busy(tag, reason.into()))
+    }
+
     fn unary(&self, method: &str, cx: CallContext, request: Bytes) -> LocalFuture<Result<Bytes, Status>> {
         use prost::Message as _;
         let service = self.0.clone();
@@ -147,7 +151,7 @@ impl Service for ServiceHandle {
                     return refuse(Status::no_method("tikvpb.Tikv", method));
                 };
                 let arrived = net::call_arrival().unwrap_or_else(executor::now);
-                let origin = if service.meter.is_on() { service.meter.origin_of(&cx) } else { Origin::default() };
+                let origin = if service.meter.is_on() { service.meter.origin_of(&cx) } else { Origin::at(cx.peer) };
                 let times = RequestTimes { arrived, queued: arrived, deadline: cx.deadline, origin };
                 let restriction = net::Caller::restricted(&cx).zip(auth::table::method(self.name(), method));
                 Box::pin(async move {

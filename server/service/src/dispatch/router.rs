@@ -73,7 +73,7 @@ impl TikvService {
         request
     }
 
-    /// Returns the response to a request that admission control rejects.
+    /// Returns the response to a request that admission control rejects, and the milliseconds for which to hold it.
     pub(super) fn reject(
         &self,
         tag: u32,
@@ -81,7 +81,7 @@ impl TikvService {
         header: &Header,
         queued: Instant,
         now: Instant,
-    ) -> Option<Bytes> {
+    ) -> Option<(Bytes, u32)> {
         let rejection = self.admission.reject(tag, body, header, queued, now)?;
         self.metrics.tikv().count_failure(tag, Failure::Busy, &Tracker::default());
         Some(rejection)
@@ -90,8 +90,8 @@ impl TikvService {
     /// Admits and serves a request on this core.
     async fn serve(self: &Rc<Self>, tag: u32, body: Bytes, header: &Header, times: RequestTimes) -> RemoteResponse {
         let now = executor::now();
-        if let Some(rejection) = self.reject(tag, &body, header, times.queued, now) {
-            return RemoteResponse::Bytes(rejection);
+        if let Some((response, hold_ms)) = self.reject(tag, &body, header, times.queued, now) {
+            return RemoteResponse::Rejected { response, hold_ms };
         }
         if matches!(tag, tag::RAW_GET | tag::GET)
             && !is_expired(&times, now)
@@ -155,13 +155,19 @@ impl TikvService {
             };
             match result {
                 RemoteResponse::Bytes(response) => return Ok(response),
+                RemoteResponse::Rejected { response, hold_ms: 0 } => return Ok(response),
+                RemoteResponse::Rejected { response, hold_ms } => {
+                    let left = deadline.map_or(Duration::MAX, |deadline| deadline.since(executor::now()));
+                    executor::sleep(Duration::from_millis(hold_ms.into()).min(left / 2)).await;
+                    return Ok(response);
+                }
                 RemoteResponse::Undetermined => return undetermined::response(tag),
                 RemoteResponse::Malformed(reason) => return Err(Status::internal(format!("request: {reason}"))),
                 RemoteResponse::NeedsReroute(_) => {}
             }
             let now = executor::now();
             let is_expired = deadline.is_some_and(|deadline| now + backoff >= deadline);
-            if is_expired || now.since(arrived) >= REROUTE_LIMIT {
+            if is_expired || now.since(arrived) >= REROUTE_LIMIT + self.host.node.resources.handover_time() {
                 let error = if is_expired {
                     RegionError::DeadlineExceeded
                 } else if self.host.node.mailboxes[usize::from(core.0)].is_closed() {
@@ -266,7 +272,8 @@ fn admit_and_serve(service: &Rc<TikvService>, from: CoreId, request: Remote, now
 /// Returns whether a request may start. Otherwise responds with the rejection.
 fn admit_remote(service: &TikvService, from: CoreId, (request, header): &Remote, now: Instant) -> bool {
     let rejection = service.reject(request.tag, &request.body, header, request.times.queued, now);
-    rejection.map(|response| service.host.reply(from, request.token, RemoteResponse::Bytes(response))).is_none()
+    let rejection = rejection.map(|(response, hold_ms)| RemoteResponse::Rejected { response, hold_ms });
+    rejection.map(|rejection| service.host.reply(from, request.token, rejection)).is_none()
 }
 
 fn serve_puts(service: &Rc<TikvService>, from: CoreId, puts: batch::RequestGroup<Remote>) {

@@ -15,8 +15,8 @@ use proto::shallow::tag;
 use super::router::unless_cancelled;
 use crate::request::Request;
 use crate::txn::coprocessor::coprocess_region;
-use crate::types::memory_quota::RESPONSE_BYTES_MAX;
 use crate::types::response::Outcome;
+use crate::types::response_quota::RESPONSE_BYTES_MAX;
 
 /// The most tasks of a store batch that are served. TiDB sends the others again, one by one.
 const BATCHED_TASKS_MAX: usize = 64;

@@ -9,22 +9,29 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::types::response::Outcome;
+use crate::types::response_quota::COUNTED_MIN;
 use crate::types::stage::Stage;
-use shard::{LatchGuard, LatchSet};
+use shard::{LatchGuard, LatchSet, RegionError};
 
 impl Request {
     /// Waits for a set of latches. While it waits, it fails if this peer can no longer serve the region as leader.
+    ///
+    /// A large request does not join a queue that would take the memory of its connection's requests for other keys.
     pub(crate) async fn latch(&mut self, context: &Context, set: LatchSet) -> Outcome<LatchGuard> {
         let latches = self.service.host.latches.clone();
-        let mut acquire = pin!(latches.acquire(set).fuse());
+        let bytes_max = if self.body_bytes < COUNTED_MIN { u64::MAX } else { self.service.config.latch_queue_bytes };
+        let busy = || {
+            RegionError::ServerIsBusy { reason: "too many requests wait for one key".into(), backoff_ms: 500 }.into()
+        };
+        let mut acquire = pin!(latches.acquire_for(set, self.body_bytes as u64, bytes_max).fuse());
         if let Some(latched) = acquire.as_mut().now_or_never() {
-            return Ok(latched);
+            return latched.ok_or_else(busy);
         }
         let since = executor::now();
         let latched = loop {
             let mut region_changed = pin!(self.region_changed(context).fuse());
             futures_util::select_biased! {
-                latched = acquire => break Ok(latched),
+                latched = acquire => break latched.ok_or_else(busy),
                 result = region_changed => if let Err(error) = result { break Err(error) },
             }
         };

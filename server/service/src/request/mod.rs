@@ -22,6 +22,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::quota::SMALL_BYTES;
 use base::{Instant, RegionId};
 use mvcc::txn::TimeStamp;
 use proto::kvrpcpb::{CommandPri, Context};
@@ -31,8 +32,8 @@ use crate::shared::BackgroundLimit;
 use crate::state::meter::Account;
 use crate::state::metrics::count;
 use crate::types::header::effective_priority;
-use crate::types::memory_quota::{COUNTED_MIN, RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome, response_too_large};
+use crate::types::response_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::types::tracker::Tracker;
 use engine::{RegionView, Tier};
 use shard::read::{TimeBounds, cluster_time};
@@ -44,6 +45,9 @@ pub(crate) const CANCELLATION_POLL: Duration = Duration::from_millis(20);
 /// Maximum bytes of a response that come from the row cache. These bytes need no reservation in the response quota; the
 /// rest of the response is read from the engine, under the quota.
 const ROW_CACHE_BYTES_MAX: usize = 1 << 20;
+
+/// Bytes that a read collects in the blocking pool before it returns to its core to reserve more quota.
+pub(crate) const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 
 /// A larger request is decoded in the blocking pool. It may have tens of thousands of fields, and so may its response.
 pub(crate) const DECODED_ON_CORE_MAX: usize = 128 << 10;
@@ -106,7 +110,7 @@ impl Request {
     /// Returns a request that continues this one in a task of its own.
     pub(crate) fn fork(&self) -> Request {
         let mut fork = Request::new(self.service.clone(), self.deadline, self.tracker);
-        fork.account = self.account.clone();
+        (fork.account, fork.origin) = (self.account.clone(), self.origin);
         fork
     }
 
@@ -198,18 +202,31 @@ impl Request {
     /// Returns whether a cached `row` can join a response of `before` bytes without a reservation.
     pub(crate) fn cached_row_fits(&self, before: usize, row: &Row) -> bool {
         let bytes = before + row.value.len();
-        bytes <= ROW_CACHE_BYTES_MAX && self.service.response_quota.has_space(bytes)
+        bytes <= ROW_CACHE_BYTES_MAX && self.service.response_quota.has_space(&self.origin, bytes)
     }
 
-    /// Waits until the quota lets the response grow.
-    pub(crate) async fn wait_for_quota(&mut self) -> Outcome<()> {
-        if self.oversize.is_some() {
+    /// Returns whether the response can grow by `more` without waiting.
+    pub(crate) fn can_grow(&self, more: u64) -> bool {
+        self.oversize.is_some() || self.service.response_quota.can_grow(&self.reservation, &self.origin, more)
+    }
+
+    /// Waits until the quota lets the response grow by `more`.
+    pub(crate) async fn wait_for_quota(&mut self, more: u64) -> Outcome<()> {
+        if self.can_grow(more) {
             return Ok(());
         }
-        if self.is_nested && !self.service.response_quota.can_grow(&self.reservation, COUNTED_MIN) {
+        if self.is_nested {
             return Err(RegionError::ServerIsBusy { reason: "the response quota is full".into(), backoff_ms: 0 }.into());
         }
-        Ok(self.service.response_quota.wait(&mut self.reservation).await?)
+        Ok(self.service.response_quota.wait(&mut self.reservation, &self.origin, more).await?)
+    }
+
+    /// Waits for the quota, and returns how much the next pool job may collect. That is little while memory is short.
+    pub(crate) async fn wait_for_job_quota(&mut self) -> Outcome<u64> {
+        if self.can_grow(BYTES_PER_POOL_JOB) {
+            return Ok(BYTES_PER_POOL_JOB);
+        }
+        self.wait_for_quota(SMALL_BYTES).await.map(|()| SMALL_BYTES)
     }
 
     /// Reserves a total of `bytes` for the response.
@@ -217,7 +234,7 @@ impl Request {
         if bytes > RESPONSE_BYTES_MAX {
             return Err(CommandError::Read(response_too_large()));
         }
-        self.service.response_quota.reserve(&mut self.reservation, bytes);
+        self.service.response_quota.reserve(&mut self.reservation, &self.origin, bytes);
         Ok(())
     }
 }

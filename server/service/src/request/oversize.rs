@@ -12,8 +12,8 @@ use shard::RegionError;
 
 use crate::request::Request;
 use crate::shared::ServiceResources;
-use crate::types::memory_quota::{RESPONSE_BYTES_MAX, Reservation};
 use crate::types::response::{CommandError, Outcome};
+use crate::types::response_quota::{RESPONSE_BYTES_MAX, Reservation};
 
 /// The right to hold the node's oversize response. Any core may drop it.
 pub(crate) struct OversizePermit(Arc<ServiceResources>);

@@ -7,8 +7,8 @@ use executor::Class;
 use mvcc::ReadError;
 
 use crate::request::{Request, region_view};
-use crate::types::memory_quota::COUNTED_MIN;
 use crate::types::response::Outcome;
+use crate::types::response_quota::COUNTED_MIN;
 use crate::types::stage::Stage;
 use engine::{RegionView, Tier};
 use shard::RegionRead;
@@ -65,19 +65,17 @@ impl Request {
         };
         match cached {
             Err(ReadError::NotCached) => {}
-            Ok(found) if !self.service.response_quota.can_grow(&self.reservation, bytes(&found)) => {
-                needed = bytes(&found)
-            }
+            Ok(found) if !self.can_grow(bytes(&found) as u64) => needed = bytes(&found),
             other => return Ok(other?),
         }
         let (work, view) = (Arc::new(work), view.with_tier(Tier::Disk));
         loop {
             if needed > 0 {
-                self.wait_for_quota().await?;
+                self.wait_for_quota(needed as u64).await?;
                 self.check_deadline()?;
-                // Reserve before reading: when the quota frees up, many requests wake at once.
+                // Reserve before reading: many reads may be queued for the pool.
                 let total = self.tracker.bytes + needed as u64;
-                self.service.response_quota.reserve(&mut self.reservation, total);
+                self.service.response_quota.reserve(&mut self.reservation, &self.origin, total);
             }
             let (work_copy, view) = (work.clone(), view.clone());
             let (job, since) = (move || work_copy(&view), executor::now());
@@ -91,10 +89,10 @@ impl Request {
             }
             // A repeated read of the same snapshot has the same size, which is already reserved.
             let (quota, size) = (&self.service.response_quota, bytes(&found));
-            if needed > 0 || quota.can_grow(&self.reservation, size) {
+            if needed > 0 || self.can_grow(size as u64) {
                 // A large result waits for the pool again, to be encoded. Other reads must see it meanwhile.
                 if size >= COUNTED_MIN {
-                    quota.reserve(&mut self.reservation, self.tracker.bytes + size as u64);
+                    quota.reserve(&mut self.reservation, &self.origin, self.tracker.bytes + size as u64);
                 }
                 return Ok(found);
             }

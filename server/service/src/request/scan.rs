@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use base::RegionId;
+use base::quota::SMALL_BYTES;
 use executor::Class;
 use mvcc::kinds::KindSearch;
 use mvcc::raw::{ScanState, Step};
@@ -14,13 +15,13 @@ use mvcc::{ReadError, ReadView};
 
 use crate::TikvService;
 use crate::request::cost::JobTimer;
-use crate::request::{Request, region_view};
-use crate::types::memory_quota::Reservation;
+use crate::request::{BYTES_PER_POOL_JOB, Request, region_view};
 use crate::types::response::Outcome;
+use crate::types::response_quota::Reservation;
 use crate::types::stage::Stage;
 use engine::rocks::attempt;
 use engine::{RegionView, Tier};
-use shard::RegionRead;
+use shard::{Origin, RegionRead};
 
 pub(crate) type Cursors = mvcc::Cursors<<RegionView as ReadView>::Cursor>;
 
@@ -30,9 +31,6 @@ pub(crate) const SCAN_SLICE: usize = 256;
 /// Entries per slice on the core after the first slice. With `SCAN_SLICE` entries, a scan would take several times the
 /// CPU share of its scheduling class, `Class::Scan`.
 const LONG_SCAN_SLICE: usize = 64;
-
-/// Bytes that a scan collects in the blocking pool before it returns to its core to reserve more quota.
-const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 
 /// A scan is short for about this many times `SCAN_SLICE` entries, and until it has collected `SHORT_SCAN_BYTES`. Short
 /// scans run on the core and fill the block cache, because they are often repeated. A long one would evict useful blocks.
@@ -69,14 +67,15 @@ impl Request {
                 .inspect(|scan| self.tracker.entries_visited += scan.entries_visited());
         }
         // Wait for the quota before collecting anything.
-        self.wait_for_quota().await?;
+        self.wait_for_quota(SMALL_BYTES).await?;
         let view = view_in(Tier::Cache).fill_cache(read.fills_cache);
         let mut cursors = Cursors::default();
         let (mut step, _) = attempt(|| scan.step(&view, &mut cursors, SCAN_SLICE));
         if step == Ok(Step::More) {
             self.reserve_quota(before + scan.bytes())?;
             let (service, reservation) = (self.service.clone(), std::mem::take(&mut self.reservation));
-            let rest = ShortScan { service, reservation, view: view.clone(), cursors, scan, before };
+            let rest =
+                ShortScan { service, reservation, origin: self.origin, view: view.clone(), cursors, scan, before };
             (scan, self.reservation, step) = self.in_task(Class::Scan, move || rest.run()).await?;
         }
         match step {
@@ -106,14 +105,16 @@ impl Request {
         let mut slices = SHORT_SCAN_SLICES;
         loop {
             self.wait_for_turn().await?;
+            let mut job_bytes = BYTES_PER_POOL_JOB;
             if W::USES_QUOTA {
-                self.wait_for_quota().await?;
+                self.reserve_quota(before + scan.bytes())?;
+                job_bytes = self.wait_for_job_quota().await?;
                 // Reserve before reading: many scans may be queued for the pool.
-                self.reserve_quota(before + scan.bytes() + BYTES_PER_POOL_JOB)?;
+                self.reserve_quota(before + scan.bytes() + job_bytes)?;
             }
             let view = view.clone().fill_cache(fills_cache);
             let work = move || {
-                let (enough, mut cursors) = (scan.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
+                let (enough, mut cursors) = (scan.bytes() + job_bytes, Cursors::default());
                 let mut timer = JobTimer::start();
                 for _ in 0..slices {
                     let step = scan.step(&view, &mut cursors, SCAN_SLICE)?;
@@ -143,6 +144,7 @@ impl Request {
 struct ShortScan<W> {
     service: Rc<TikvService>,
     reservation: Reservation,
+    origin: Origin,
     view: RegionView,
     cursors: Cursors,
     scan: W,
@@ -154,9 +156,9 @@ impl<W: Scanner> ShortScan<W> {
     async fn run(mut self) -> Outcome<(W, Reservation, Result<Step, ReadError>)> {
         let (quota, mut step) = (&self.service.response_quota, Ok(Step::More));
         for _ in 0..SHORT_SCAN_SLICES * SCAN_SLICE / LONG_SCAN_SLICE {
-            quota.wait(&mut self.reservation).await?;
+            quota.wait(&mut self.reservation, &self.origin, SMALL_BYTES).await?;
             (step, _) = attempt(|| self.scan.step(&self.view, &mut self.cursors, LONG_SCAN_SLICE));
-            quota.reserve(&mut self.reservation, self.before + self.scan.bytes());
+            quota.reserve(&mut self.reservation, &self.origin, self.before + self.scan.bytes());
             if step != Ok(Step::More) || self.scan.bytes() >= SHORT_SCAN_BYTES {
                 break;
             }

@@ -6,177 +6,203 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 
 use base::Instant;
+use base::quota::Charge;
 use proto::shallow::Command;
 
 use crate::types::command;
 use crate::types::header::Header;
 
-/// Every stream may read ahead this far, even if the core's quota is exhausted.
-const OWN_BYTES: u64 = 64 << 10;
 /// An empty queue with a larger capacity is freed.
 const COMMANDS_KEPT: usize = 512;
 
+/// The charge for a large message. Its commands are slices of it, so each holds this until it has its response.
+pub(crate) type MessageCharge = Option<Rc<Charge>>;
+
 /// A command and when it was read.
-#[derive(Clone)]
-pub(crate) struct Received {
+pub(crate) struct Received<M = MessageCharge> {
     pub(crate) command: Command,
     /// `None` if the command is malformed or has no context.
     pub(crate) header: Option<Header>,
     pub(crate) arrived: Instant,
+    pub(crate) memory: M,
 }
 
-impl Received {
-    pub(crate) fn new(command: Command, arrived: Instant) -> Received {
+/// A command in the queue, with the bytes that it counts for there.
+type Queued = Received<u64>;
+
+impl Queued {
+    /// `each` is the result of [`bytes_of_each`].
+    fn new(command: Command, arrived: Instant, each: u64) -> Queued {
         let header = if command::is_supported(command.tag) { Header::parse(&command.body).ok() } else { None };
-        Received { command, header, arrived }
+        Received { command, header, arrived, memory: each }
     }
 }
 
-/// The commands of one message, which any thread can prepare for [`Intake::append`].
-pub(crate) struct Parsed(VecDeque<(Received, u64)>);
+/// The commands of one large message, which any thread can prepare for [`Intake::append`].
+pub(crate) struct Parsed(VecDeque<Queued>);
 
 impl Parsed {
-    pub(crate) fn new(commands: Vec<Command>, message_bytes: usize, arrived: Instant) -> Parsed {
-        let each = share_of(message_bytes, commands.len());
-        Parsed(commands.into_iter().map(|command| (Received::new(command, arrived), each)).collect())
+    pub(crate) fn new(commands: Vec<Command>, arrived: Instant) -> Parsed {
+        Parsed(commands.into_iter().map(|command| Queued::new(command, arrived, bytes_of_each(0, 1))).collect())
     }
 
     pub(crate) fn headers(&self) -> impl Iterator<Item = &Header> {
-        self.0.iter().filter_map(|(received, _)| received.header.as_ref())
+        self.0.iter().filter_map(|queued| queued.header.as_ref())
     }
 }
 
-/// Returns the memory that each of a message's commands accounts for.
-fn share_of(message_bytes: usize, commands: usize) -> u64 {
-    (message_bytes / commands.max(1) + size_of::<(Received, u64)>()) as u64
-}
-
-/// One core's quota for commands that its streams have read ahead.
-pub(crate) struct ReadAhead {
-    bytes: Cell<u64>,
-    bytes_max: u64,
-}
-
-impl ReadAhead {
-    pub(crate) fn new(bytes_max: u64) -> Rc<ReadAhead> {
-        Rc::new(ReadAhead { bytes: Cell::new(0), bytes_max })
-    }
-
-    pub(crate) fn used(&self) -> u64 {
-        self.bytes.get()
-    }
+/// Returns the memory of each command of a message whose `uncharged_bytes` have no charge of their own.
+fn bytes_of_each(uncharged_bytes: usize, commands: usize) -> u64 {
+    (uncharged_bytes / commands.max(1) + size_of::<Queued>()) as u64
 }
 
 /// One stream's queue, in the order of arrival.
 pub(crate) struct Intake {
-    /// Each command with its share of the memory of its message.
-    commands: VecDeque<(Received, u64)>,
+    commands: VecDeque<Queued>,
+    /// The number of commands that have left.
+    popped: usize,
+    /// The large messages, each with the numbers of its commands.
+    messages: VecDeque<(Range<usize>, Rc<Charge>)>,
+    /// The memory of the queue and of the small messages.
     bytes: u64,
-    quota: Rc<ReadAhead>,
+    /// The same for all streams of the core.
+    core_bytes: Rc<Cell<u64>>,
 }
 
 impl Intake {
-    pub(crate) fn new(quota: Rc<ReadAhead>) -> Intake {
-        Intake { commands: VecDeque::new(), bytes: 0, quota }
+    pub(crate) fn new(core_bytes: Rc<Cell<u64>>) -> Intake {
+        Intake { commands: VecDeque::new(), popped: 0, messages: VecDeque::new(), bytes: 0, core_bytes }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.commands.is_empty()
     }
 
-    /// Returns whether the stream may read another message.
-    pub(crate) fn has_space(&self) -> bool {
-        self.bytes < OWN_BYTES || self.quota.used() < self.quota.bytes_max
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
     }
 
-    /// Adds the commands of a message of `message_bytes`. If `receive` fails for one of them, adds none.
+    /// Adds the commands of a message of `message_bytes`. If `check` fails for one of them, adds none.
     pub(crate) fn push<E>(
         &mut self,
         commands: Vec<Command>,
-        message_bytes: usize,
-        receive: impl Fn(Command) -> Result<Received, E>,
+        (message_bytes, charge): (usize, Option<Charge>),
+        arrived: Instant,
+        check: impl Fn(&Header) -> Result<(), E>,
     ) -> Result<(), E> {
         let (before, count) = (self.commands.len(), commands.len());
-        let each = share_of(message_bytes, count);
+        let each = bytes_of_each(if charge.is_some() { 0 } else { message_bytes }, count);
         for command in commands {
-            let received = receive(command).inspect_err(|_| self.commands.truncate(before))?;
-            self.commands.push_back((received, each));
+            let queued = Queued::new(command, arrived, each);
+            queued.header.as_ref().map_or(Ok(()), &check).inspect_err(|_| self.commands.truncate(before))?;
+            self.commands.push_back(queued);
         }
-        self.charge(each * count as u64);
+        self.count(count, each, charge);
         Ok(())
     }
 
-    pub(crate) fn append(&mut self, Parsed(mut commands): Parsed) {
-        self.charge(commands.front().map_or(0, |(_, each)| each * commands.len() as u64));
+    pub(crate) fn append(&mut self, Parsed(mut commands): Parsed, charge: Option<Charge>) {
+        let count = commands.len();
         if self.is_empty() {
             self.commands = commands;
         } else {
             self.commands.append(&mut commands);
         }
+        self.count(count, bytes_of_each(0, 1), charge);
     }
 
-    fn charge(&mut self, added: u64) {
-        self.bytes += added;
-        self.quota.bytes.update(|bytes| bytes + added);
+    /// Accounts for the last `count` commands.
+    fn count(&mut self, count: usize, each: u64, charge: Option<Charge>) {
+        self.bytes += each * count as u64;
+        self.core_bytes.update(|bytes| bytes + each * count as u64);
+        if let Some(charge) = charge.filter(|_| count > 0) {
+            let end = self.popped + self.len();
+            self.messages.push_back((end - count..end, Rc::new(charge)));
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
         self.commands.len()
     }
 
+    #[inline]
     pub(crate) fn pop(&mut self) -> Option<Received> {
-        let (received, freed) = self.commands.pop_front()?;
+        let Received { command, header, arrived, memory: freed } = self.commands.pop_front()?;
         self.bytes -= freed;
-        self.quota.bytes.update(|bytes| bytes - freed);
+        self.core_bytes.update(|bytes| bytes - freed);
         if self.commands.is_empty() && self.commands.capacity() > COMMANDS_KEPT {
             self.commands = VecDeque::new();
         }
-        Some(received)
+        self.popped += 1;
+        let memory = match self.messages.front() {
+            Some((numbers, _)) if numbers.end == self.popped => self.messages.pop_front().map(|(_, charge)| charge),
+            Some((numbers, charge)) if numbers.start < self.popped => Some(charge.clone()),
+            _ => None,
+        };
+        Some(Received { command, header, arrived, memory })
     }
 }
 
 impl Drop for Intake {
     fn drop(&mut self) {
-        self.quota.bytes.update(|bytes| bytes - self.bytes);
+        self.core_bytes.update(|bytes| bytes - self.bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use base::quota::{Quota, Share};
+    use proto::kvrpcpb::{Context, RawGetRequest};
+    use proto::shallow::tag;
+
     use super::*;
 
-    fn push(intake: &mut Intake, ids: &[u64], message_bytes: usize) -> Result<(), u64> {
-        let commands = ids.iter().map(|&id| Command { id, tag: 0, body: Default::default() }).collect();
-        intake.push(commands, message_bytes, |command| match command.id {
-            0 => Err(0),
-            _ => Ok(Received { command, header: None, arrived: Instant(0) }),
-        })
+    /// The command with id 0 is for another cluster.
+    fn push(intake: &mut Intake, ids: &[u64], charge: Option<Charge>) -> bool {
+        let command = |&id: &u64| {
+            let context = Some(Context { cluster_id: u64::from(id == 0), ..Context::default() });
+            Command {
+                id,
+                tag: tag::RAW_GET,
+                body: proto::rpc::encode(&RawGetRequest { context, ..Default::default() }),
+            }
+        };
+        let check = |header: &Header| if header.cluster == 0 { Ok(()) } else { Err(()) };
+        intake.push(ids.iter().map(command).collect(), (99, charge), Instant(0), check).is_ok()
     }
 
     #[test]
     fn a_message_with_a_refused_command_adds_nothing() {
-        let quota = ReadAhead::new(1 << 20);
-        let mut intake = Intake::new(quota.clone());
+        let core_bytes = Rc::new(Cell::new(0));
+        let mut intake = Intake::new(core_bytes.clone());
         assert_eq!(
-            [&[1, 2][..], &[3, 0], &[], &[4]].map(|ids| push(&mut intake, ids, 99).is_ok()),
+            [&[1, 2][..], &[3, 0], &[], &[4]].map(|ids| push(&mut intake, ids, None)),
             [true, false, true, true]
         );
         let ids: Vec<u64> = std::iter::from_fn(|| intake.pop()).map(|received| received.command.id).collect();
-        assert_eq!((ids, quota.used()), (vec![1, 2, 4], 0));
+        assert_eq!((ids, core_bytes.get()), (vec![1, 2, 4], 0));
     }
 
     #[test]
-    fn a_stream_that_exhausts_the_quota_does_not_stop_the_others() {
-        let quota = ReadAhead::new(1 << 20);
-        let (mut greedy, mut other) = (Intake::new(quota.clone()), Intake::new(quota.clone()));
-        push(&mut greedy, &[1, 2], 1 << 20).expect("accepted");
-        assert!(!greedy.has_space() && other.has_space());
-        push(&mut other, &[1], OWN_BYTES as usize).expect("accepted");
-        assert!(!other.has_space());
-        drop(greedy);
-        assert!(other.has_space());
+    fn a_large_message_is_charged_until_its_last_command_ends() {
+        let quota = Quota::new(1 << 20);
+        let charge = |bytes| {
+            let mut charge = Charge::new(&Share::new(&quota));
+            charge.set(bytes);
+            Some(charge)
+        };
+        let mut intake = Intake::new(Rc::default());
+        for (ids, charge) in
+            [(&[1][..], None), (&[2, 3], charge(10)), (&[], charge(200)), (&[4], None), (&[5], charge(1))]
+        {
+            assert!(push(&mut intake, ids, charge));
+        }
+        let started: Vec<Received> = std::iter::from_fn(|| intake.pop()).collect();
+        let left_after = started.into_iter().map(drop).map(|()| quota.total());
+        assert_eq!(left_after.collect::<Vec<_>>(), [11, 11, 1, 1, 0]);
     }
 }

@@ -49,7 +49,7 @@ base::metrics! {
 base::metrics! {
     const USAGE("basalt_service_", ["core"]) = |service: TikvService| {
         Gauge answer_bytes "Bytes of responses being built or waiting to be sent." = service.response_quota.used();
-        Gauge read_ahead_bytes "Bytes of `BatchCommands` commands that were read and wait to start." = service.read_ahead.used();
+        Gauge read_ahead_bytes "Bytes of `BatchCommands` commands that were read and wait to start." = service.read_ahead.get();
         Gauge memory_locks "Locks in the concurrency manager." = service.concurrency.len() as u64;
         Gauge timestamp_waits "Requests that wait for PD to confirm their timestamps." = service.concurrency.clock.waiting() as u64;
         Gauge lock_waits "Requests that wait for a lock." = service.waiters.len() as u64;

@@ -20,7 +20,7 @@ pub(crate) mod tikv_metrics;
 pub(crate) mod time_zone;
 pub(crate) mod waiter_manager;
 
-use std::cell::{OnceCell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -35,23 +35,19 @@ use crate::shared::ServiceResources;
 use crate::state::admission::Admission;
 use crate::state::causal_ts::CausalTsProvider;
 use crate::state::concurrency_manager::ConcurrencyManager;
-use crate::state::intake::ReadAhead;
 use crate::state::meter::Meter;
 use crate::state::metrics::ServiceMetrics;
 use crate::state::request_stats::RequestStats;
 use crate::state::time_zone::TimeZones;
 use crate::state::waiter_manager::WaiterManager;
 use crate::types::header::Header;
-use crate::types::memory_quota::{RequestQuota, ResponseQuota};
+use crate::types::response_quota::ResponseQuota;
 use backup_metrics::BackupMetrics;
 use cdc_metrics::CdcMetrics;
 use stale_reads::StaleReads;
 
 /// TiKV's error text for a request that addresses another cluster.
 pub(crate) const WRONG_CLUSTER: &str = "the cluster id of the request does not match the TiKV cluster";
-
-/// The part of a core's request quota that its streams may additionally read ahead.
-const READ_AHEAD_DIVISOR: u64 = 8;
 
 /// Resolves locks with the rights of the node, wherever their primaries are.
 pub trait LockResolver {
@@ -84,7 +80,8 @@ pub struct TikvService {
     pub(crate) backup: BackupMetrics,
     pub(crate) cdc: Rc<CdcMetrics>,
     pub(crate) admission: Admission,
-    pub(crate) read_ahead: Rc<ReadAhead>,
+    /// The bytes in the intakes of all streams.
+    pub(crate) read_ahead: Rc<Cell<u64>>,
     pub(crate) concurrency: ConcurrencyManager,
     pub(crate) waiters: Rc<WaiterManager>,
     pub(crate) stale_reads: StaleReads,
@@ -101,10 +98,9 @@ pub struct TikvService {
     /// By a flashback's `start_ts` and region: a timestamp from after the region was closed.
     pub(crate) flashback_closures: RefCell<BTreeMap<(TimeStamp, base::RegionId), TimeStamp>>,
     pub(crate) log_follower: RefCell<Option<std::rc::Weak<dyn log_follower::LogFollower>>>,
-    pub(crate) response_quota: ResponseQuota,
+    pub(crate) response_quota: Rc<ResponseQuota>,
     pub(crate) key_bytes_max: usize,
     pub(crate) keys_on_core_max: usize,
-    pub(crate) request_quota: RequestQuota,
     pub(crate) lock_resolver: OnceCell<Rc<dyn LockResolver>>,
 }
 
@@ -119,7 +115,7 @@ impl TikvService {
         Rc::new(TikvService {
             admission: Admission::new(shared.clone()),
             meter: Meter::new(shared.metering.clone(), host.node.api == ApiMode::V2, config.metering.tags_max),
-            read_ahead: ReadAhead::new(config.request_bytes / READ_AHEAD_DIVISOR),
+            read_ahead: Rc::default(),
             host,
             config,
             shared,
@@ -143,7 +139,6 @@ impl TikvService {
             key_bytes_max,
             // Memory locks outside a batch are removed by key, so their latches must be released without a yield.
             keys_on_core_max: config.keys_on_core_max.clamp(1, shard::LATCHES_PER_SLICE),
-            request_quota: RequestQuota::new(config.request_bytes),
             lock_resolver: OnceCell::new(),
         })
     }

@@ -28,7 +28,8 @@ use shard::{CoordinatorMessage, CoreHost, ReplyReceiver, reply};
 
 /// Maximum number of waiting requests per core.
 const WAITERS_MAX: usize = 10_000;
-/// The delay before a cycle is checked again, in steps. Within this time after a lock's release, the key's other waiters
+/// The delay before a cycle is checked again, in steps, after the longest round trip.
+/// Within this time after a lock's release, the key's other waiters
 /// have been woken or have reported the new holder, so the detector no longer has their finished waits. A stall of the
 /// core holds up those waiters too, and must not use up the delay: it ends only one step.
 const CONFIRM_STEPS: [Duration; 5] = [Duration::from_millis(10); 5];
@@ -239,6 +240,8 @@ impl Edge {
             if self.is_confirmed {
                 return cycle;
             }
+            // The end of a wait on a distant node may still be on its way to the detector.
+            executor::sleep(self.host.node.resources.longest_round_trip()).await;
             for step in CONFIRM_STEPS {
                 executor::sleep(step).await;
             }

@@ -13,13 +13,13 @@ use proto::coprocessor as cop;
 use proto::kvrpcpb::{self as kv, Context};
 
 use super::coprocessor_pool::run_in_pool;
-use super::coprocessor_pool::{BYTES_PER_POOL_JOB, MAINTENANCE_SLICE, QUERY_SLICE};
+use super::coprocessor_pool::{MAINTENANCE_SLICE, QUERY_SLICE};
 use super::gc_horizon;
 use super::index_lookup::look_up;
 use super::stale_read::admit_read;
 use super::{check_txn_range, read_options, record_keys_read, record_visited, snapshot_at};
 use crate::request::scan::SCAN_SLICE;
-use crate::request::{Request, region_view};
+use crate::request::{BYTES_PER_POOL_JOB, Request, region_view};
 use crate::types::response::{CommandError, ErrorResponse, Outcome};
 use engine::{RegionView, Tier};
 use shard::{RegionError, RegionRead};
@@ -107,7 +107,7 @@ async fn run_task(
     options: ReadOptions,
 ) -> Outcome<cop::Response> {
     let zone = request.service.time_zones.of_request(message).await.map_err(CommandError::Request)?;
-    request.wait_for_quota().await?;
+    request.wait_for_quota(base::quota::SMALL_BYTES).await?;
     let read_ts = options.ts.0;
     let (started, seed) = (executor::now(), executor::with_rng(|prng| prng.next_u64()));
     let now = executor::unix_time();

@@ -20,8 +20,6 @@ use crate::types::response::Outcome;
 pub(super) const QUERY_SLICE: u64 = 1024;
 /// The same for ANALYZE and checksums, which take longer per row and are less urgent than other requests.
 pub(super) const MAINTENANCE_SLICE: u64 = 64;
-/// Bytes that a task may add in one job before it returns to its core to reserve more quota.
-pub(super) const BYTES_PER_POOL_JOB: u64 = 1 << 20;
 /// The most entries of one job, which also ends when its CPU time is spent.
 const ENTRIES_PER_POOL_JOB: u64 = 64 << 10;
 /// Entries that a part reads before it is divided. A query that is slow over few rows thus takes only one thread.
@@ -41,9 +39,15 @@ struct Part {
 }
 
 impl Part {
-    /// Runs one job, which first tries to divide a long part if `may_split`. Blocks.
-    fn run(&mut self, view: &RegionView, slice: u64, may_split: bool) -> Result<(Step, Option<Part>), TxnError> {
-        let (enough, mut cursors) = (self.task.bytes() + BYTES_PER_POOL_JOB, Cursors::default());
+    /// Runs one job, which adds about `bytes`, or divides a long part if `may_split`. Blocks.
+    fn run(
+        &mut self,
+        view: &RegionView,
+        slice: u64,
+        bytes: u64,
+        may_split: bool,
+    ) -> Result<(Step, Option<Part>), TxnError> {
+        let (enough, mut cursors) = (self.task.bytes() + bytes, Cursors::default());
         if may_split
             && self.entries() >= self.split_at_entries + ENTRIES_PER_SPLIT
             && let Some(rest) = self.split_off(view)?
@@ -93,15 +97,17 @@ pub(super) async fn run_in_pool(
     loop {
         for mut part in waiting.drain(..) {
             request.wait_for_turn().await?;
-            request.wait_for_quota().await?;
+            request.reserve_result(reserved + part.task.bytes())?;
+            let job_bytes = request.wait_for_job_quota().await?;
             // Reserve before reading: many tasks may be queued for the pool.
-            let share = part.task.bytes() + BYTES_PER_POOL_JOB;
+            let share = part.task.bytes() + job_bytes;
             reserved += share;
             request.reserve_result(reserved)?;
             let scans = executor::metrics().blocking_queued[Class::Scan.index()].get();
             let (may_split, view) = (scans + 1 < SCANS_PER_CORE && request.background.is_none(), view.clone());
             part.task.set_interrupt(Interrupt(Some(interrupt.0.clone()), jobs.observer()));
-            let job = move || part.run(&view, slice, may_split).map(|(step, rest)| (part, step, rest, share));
+            let job =
+                move || part.run(&view, slice, job_bytes, may_split).map(|(step, rest)| (part, step, rest, share));
             running.push(request.scan_job(job));
         }
         let Ok(next) = executor::timeout(CANCELLATION_POLL, running.next()).await else {

@@ -92,10 +92,11 @@ impl TxnGetGroup {
     pub(crate) fn get(
         &mut self,
         body: &Bytes,
-        arrived: Instant,
+        (arrived, origin): (Instant, shard::Origin),
         arena: &Arena,
         may_copy: impl FnOnce(usize) -> bool,
     ) -> Option<Bytes> {
+        self.request.origin = origin;
         self.request.tracker = Tracker {
             arrived,
             started: self.now,
@@ -157,8 +158,8 @@ impl TxnGetGroup {
         let range = std::iter::once_with(|| (self.encoded.clone(), key::after(&self.encoded)));
         gc_horizon::check_read(&self.read, self.options.ts, range.clone()).ok()?;
         self.request.check_history(self.options.ts, range).ok()?;
-        let (bytes, Request { service, tracker, .. }) = (value.map_or(0, <[u8]>::len), &mut self.request);
-        if !may_copy(bytes) || !service.response_quota.has_space(bytes) {
+        let (bytes, Request { service, tracker, origin, .. }) = (value.map_or(0, <[u8]>::len), &mut self.request);
+        if !may_copy(bytes) || !service.response_quota.has_space(origin, bytes) {
             self.credit = 0;
             return None;
         }
@@ -168,7 +169,7 @@ impl TxnGetGroup {
         self.shard.record_read(RegionId(self.context.region_id), tracker.keys, tracker.bytes);
         let (details, quota) = (Details::new(DETAILS, tracker, self.now), &service.response_quota);
         let response = match value {
-            Some(value) => arena.encode(VALUE, value, details.as_bytes(), quota),
+            Some(value) => arena.encode(VALUE, value, details.as_bytes(), quota, origin),
             None => GetResponse { not_found: true, ..Default::default() }.encode_with(details.as_bytes()).into(),
         };
         self.request.observe(tag::GET, 1, self.now);

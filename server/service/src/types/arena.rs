@@ -5,8 +5,9 @@ use std::cell::{Cell, RefCell};
 use bytes::{Bytes, BytesMut};
 use prost::encoding::{WireType, encode_key, encode_varint};
 use proto::shallow::wire::{bytes_len, put_bytes};
+use shard::Origin;
 
-use crate::types::memory_quota::{COUNTED_MIN, ResponseQuota};
+use crate::types::response_quota::{COUNTED_MIN, Reservation, ResponseQuota};
 
 /// A response that its client does not read keeps at most this much memory, which no quota counts.
 const CHUNK_BYTES_MAX: usize = 16 << 10;
@@ -25,14 +26,21 @@ impl Arena {
 
     /// Returns the response that has `value` in the bytes field `field`, and then the encoded fields of `rest`. A large
     /// response, or the only one, gets memory of its own.
-    pub(crate) fn encode(&self, field: u32, value: &[u8], rest: &[u8], quota: &ResponseQuota) -> Bytes {
+    pub(crate) fn encode(
+        &self,
+        field: u32,
+        value: &[u8],
+        rest: &[u8],
+        quota: &ResponseQuota,
+        origin: &Origin,
+    ) -> Bytes {
         let (len, mut chunk) = (bytes_len(field, value) + rest.len(), self.chunk.borrow_mut());
         let expected = self.expected.replace(self.expected.get().saturating_sub(1));
         if len >= COUNTED_MIN || (len > chunk.capacity() && expected <= 1) {
             let mut response = Vec::with_capacity(len);
             put_bytes(field, value, &mut response);
             response.extend_from_slice(rest);
-            return quota.track(response);
+            return quota.track(response, &mut Reservation::default(), origin);
         }
         if len > chunk.capacity() {
             *chunk = BytesMut::with_capacity(((len + len / 8) * expected).min(CHUNK_BYTES_MAX));
@@ -60,7 +68,7 @@ mod tests {
         let rest = encode(&RawGetResponse { not_found: true, ..Default::default() });
         let responses = [200, COUNTED_MIN, 0, 200, 3000, 1].map(|len| {
             let expected = RawGetResponse { value: vec![7; len].into(), not_found: true, ..Default::default() };
-            let response = arena.encode(3, &expected.value, &rest, &quota);
+            let response = arena.encode(3, &expected.value, &rest, &quota, &Origin::default());
             assert_eq!(response, encode(&expected));
             response
         });

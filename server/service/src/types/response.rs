@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mvcc::{EncodedPairs, ReadError};
 use proto::kvrpcpb as kv;
 
-use crate::types::memory_quota::RESPONSE_BYTES_MAX;
+use crate::types::response_quota::RESPONSE_BYTES_MAX;
 use shard::RegionError;
 
 pub(crate) type Outcome<T> = Result<T, CommandError>;

@@ -90,6 +90,7 @@ fn a_quick_restart_starts_a_session() {
 fn beacons_measure_the_round_trip() {
     let links = Pair::connected().run(2, (true, true));
     assert_eq!(links.round_trip(&region_on(SECOND)), 2 * DELAY);
+    assert_eq!(links.longest_round_trip(), 2 * DELAY);
 }
 
 #[test]

@@ -71,7 +71,7 @@ impl Service for Handler {
                 Outbound::new(outbound).send(&Done::default()).await
             });
         }
-        inbound.exempt_small_messages(SMALL_BATCH_BYTES);
+        inbound.skip_memory_queue();
         let (receiver, mut batches) = (self.0.clone(), Inbound::<tikvpb::BatchRaftMessage>::new(inbound));
         Box::pin(async move {
             while let Some(batch) = batches.next().await? {

@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use base::{RegionId, keys};
 use bytes::Bytes;
+use engine::BatchOp;
 use engine::rocks::CacheReservation;
-use engine::{BatchOp, EncodedBatch};
 use mvcc::Cf;
 use mvcc::run_loader::RunKind;
 use mvcc::runs::{Miss, Run, RunView, Runs};
@@ -41,8 +41,6 @@ const CHANGES_MAX: usize = 1024;
 const DEBT_PER_ROW: u64 = 32;
 /// The limit of that debt, so that a new workload is cached soon.
 const DEBT_MAX: u64 = 1 << 18;
-/// The keys of a pool write are grouped into at most this many ranges.
-const RANGES_PER_WRITE: usize = 64;
 
 /// The positions of the two kinds of runs.
 const RAW: usize = 0;
@@ -56,12 +54,13 @@ pub(crate) struct RangeCache {
     bytes: u64,
     wanted: VecDeque<Wanted>,
     loading: Option<Loading>,
-    /// Writes in flight on the blocking pool. Their keys are known only afterwards, so no scan may use runs meanwhile.
+    /// Writes in flight on the blocking pool. No load starts meanwhile, because its snapshot could lack them.
     pool_writes: u32,
     /// Changed ranges that still have runs. No scan may use runs meanwhile.
     dropping: Vec<KeyRange>,
     /// The entries that must miss before the next load. Wasted loads raise it, and useful ones lower it.
     debt: u64,
+    missed_entries: u64,
     /// Until this time, the cache is known to have neither space nor a run to evict.
     full_until: u32,
     /// Whether the task that loads runs and resizes the reservation is running.
@@ -117,6 +116,7 @@ impl RangeCache {
             pool_writes: 0,
             dropping: Vec::new(),
             debt: 0,
+            missed_entries: 0,
             full_until: 0,
             has_loader: false,
             reservation,
@@ -131,6 +131,15 @@ impl RangeCache {
         }
     }
 
+    pub(crate) fn capacity(&self) -> u64 {
+        self.config.bytes_max
+    }
+
+    /// Returns the entries that scans have read from the engine, in total.
+    pub(crate) fn missed_entries(&self) -> u64 {
+        self.missed_entries
+    }
+
     /// Returns the memory of the runs.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
@@ -139,12 +148,13 @@ impl RangeCache {
     /// Returns the runs for a scan of the engine's current data.
     pub(crate) fn view(&self, kind: RunKind, now: u32) -> Option<RunView> {
         let (runs, miss_entries_min) = (&self.spaces[space_of(kind)].runs, self.config.miss_entries_min);
-        let is_usable = self.config.bytes_max > 0 && self.pool_writes == 0 && self.dropping.is_empty();
+        let is_usable = self.config.bytes_max > 0 && self.dropping.is_empty();
         is_usable.then(|| RunView { runs: runs.clone(), now, miss_entries_min })
     }
 
     /// Records the misses of a scan.
     pub(crate) fn record(&mut self, region: RegionId, kind: RunKind, misses: &[Miss], now: u32) {
+        self.missed_entries += misses.iter().map(|miss| miss.entries).sum::<u64>();
         for miss in misses.iter().filter(|_| now >= self.full_until) {
             if self.debt > 0 {
                 self.debt = self.debt.saturating_sub(miss.entries.max(1));
@@ -155,13 +165,16 @@ impl RangeCache {
         }
     }
 
-    /// Returns whether a range waits for its load.
+    /// Returns whether the load of a range can start.
     pub(crate) fn wants_loads(&self) -> bool {
-        !self.wanted.is_empty()
+        !self.wanted.is_empty() && self.pool_writes == 0
     }
 
     /// Returns the next load, and from now on tracks the changes of its gap. Take its snapshot before any await.
     pub(crate) fn start_load(&mut self, now: u32) -> Option<Load> {
+        if self.pool_writes > 0 {
+            return None;
+        }
         let RangeCacheConfig { bytes_max, run_bytes, protected_secs, .. } = self.config;
         let (Wanted { region, kind, range: (_, until) }, gap) = loop {
             let wanted = self.wanted.pop_front()?;
@@ -204,12 +217,17 @@ impl RangeCache {
         }
     }
 
-    /// Drops the runs that `batch` is about to change.
-    pub(crate) fn invalidate(&mut self, batch: &EncodedBatch) {
-        if self.bytes == 0 && self.loading.is_none() {
+    /// Returns whether no write has anything to invalidate.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.bytes == 0 && self.loading.is_none()
+    }
+
+    /// Drops the runs that are about to change.
+    pub(crate) fn invalidate<'a>(&mut self, changes: impl IntoIterator<Item = BatchOp<'a>>) {
+        if self.is_empty() {
             return;
         }
-        for change in batch.ops() {
+        for change in changes {
             match change {
                 BatchOp::Put(cf, key, _) | BatchOp::Delete(cf, key) => {
                     let Some(key) = keys::origin_key(key) else { continue };
@@ -224,13 +242,12 @@ impl RangeCache {
         }
     }
 
+    /// Call it before invalidating the keys of the write.
     pub(crate) fn begin_pool_write(&mut self) {
         self.pool_writes += 1;
     }
 
-    /// Drops the runs in the [`written_ranges`] of a batch.
-    pub(crate) fn end_pool_write(&mut self, changed: &[KeyRange]) {
-        changed.iter().for_each(|(lower, upper)| self.drop_range(lower, upper));
+    pub(crate) fn end_pool_write(&mut self) {
         self.pool_writes -= 1;
     }
 
@@ -340,21 +357,4 @@ fn spaces_in(cf: Cf) -> &'static [usize] {
 fn origin_range(start: &[u8], end: &[u8]) -> KeyRange {
     let origin = |key| keys::origin_key(key).unwrap_or_default().to_vec();
     (origin(start), origin(end))
-}
-
-/// Returns ranges that cover all changes of `batch` on which runs depend. Their number is limited.
-pub(crate) fn written_ranges(batch: &EncodedBatch) -> Vec<KeyRange> {
-    let (mut ranges, mut written) = (Vec::new(), Vec::new());
-    for change in batch.ops() {
-        match change {
-            BatchOp::Put(cf, ..) | BatchOp::Delete(cf, _) | BatchOp::DeleteRange(cf, ..)
-                if spaces_in(cf).is_empty() => {}
-            BatchOp::Put(_, key, _) | BatchOp::Delete(_, key) => written.extend(keys::origin_key(key)),
-            BatchOp::DeleteRange(_, start, end) => ranges.push(origin_range(start, end)),
-        }
-    }
-    written.sort_unstable();
-    let groups = written.chunks(written.len().div_ceil(RANGES_PER_WRITE).max(1));
-    ranges.extend(groups.map(|keys| (keys[0].to_vec(), [keys[keys.len() - 1], &[0]].concat())));
-    ranges
 }

@@ -1,5 +1,5 @@
 use engine::sim::{SimEngine, SimEngineDisk};
-use engine::{Engine, RegionView, Tier, WriteMode};
+use engine::{EncodedBatch, Engine, RegionView, Tier, WriteMode};
 use mvcc::raw::{RawMode, RawRange, RawReader, ScanOptions, ScanState, Step};
 use mvcc::run_loader::{LoadLimits, load};
 
@@ -97,10 +97,10 @@ fn long_scan_that_meets_a_short_one_loads_only_that() {
 fn write_drops_only_its_run_and_the_next_miss_loads_it_again() {
     let mut f = Fixture::new(1 << 20);
     f.miss_twice(0, 100);
-    f.cache.invalidate(&puts(Cf::Lock, [55]));
-    f.cache.invalidate(&puts(Cf::Write, [55]));
+    f.cache.invalidate(puts(Cf::Lock, [55]).ops());
+    f.cache.invalidate(puts(Cf::Write, [55]).ops());
     assert_eq!(f.hits(0, 100), 100);
-    f.cache.invalidate(&puts(Cf::Default, [55]));
+    f.cache.invalidate(puts(Cf::Default, [55]).ops());
     assert_eq!((f.hits(0, 100), f.hits(50, 60)), (90, 0));
     f.miss(58, 59);
     f.load_with(|_| {});
@@ -112,11 +112,11 @@ fn range_deletion_drops_the_runs_that_it_touches() {
     let (mut f, mut batch) = (Fixture::new(1 << 20), EncodedBatch::new());
     f.miss_twice(0, 100);
     batch.delete_range(Cf::Default, &keys::data_key(&key(25)), &keys::data_key(&key(45)));
-    f.cache.invalidate(&batch);
+    f.cache.invalidate(batch.ops());
     assert_eq!((f.hits(0, 100), f.hits(20, 50)), (70, 0));
     let (start, end) = engine::data_range(b"", b"");
     batch.delete_range(Cf::Default, &start, &end);
-    f.cache.invalidate(&batch);
+    f.cache.invalidate(batch.ops());
     assert_eq!(f.cache.bytes(), 0);
 }
 
@@ -142,9 +142,9 @@ fn new_bound_drops_only_the_runs_that_touch_it() {
 fn run_that_changes_during_its_load_is_discarded() {
     type Change = fn(&mut RangeCache);
     let changes: [(Change, u64); 3] = [
-        (|cache| cache.invalidate(&puts(Cf::Default, [55])), 90),
+        (|cache| cache.invalidate(puts(Cf::Default, [55]).ops()), 90),
         (|cache| cache.drop_range(&key(55), &key(56)), 90),
-        (|cache| cache.invalidate(&puts(Cf::Default, (5000..7000).chain([55]))), 0),
+        (|cache| cache.invalidate(puts(Cf::Default, (5000..7000).chain([55])).ops()), 0),
     ];
     for (change, hits) in changes {
         let mut f = Fixture::new(1 << 20);
@@ -156,13 +156,16 @@ fn run_that_changes_during_its_load_is_discarded() {
 }
 
 #[test]
-fn pool_write_suspends_the_cache_and_then_drops_its_runs() {
+fn pool_write_drops_its_runs_and_defers_loads() {
     let mut f = Fixture::new(1 << 20);
     f.miss_twice(0, 2000);
     f.cache.begin_pool_write();
-    assert_eq!(f.hits(0, 2000), 0);
-    f.cache.end_pool_write(&written_ranges(&puts(Cf::Default, (500..1000).rev().chain([1500]))));
+    f.cache.invalidate(puts(Cf::Default, (500..1000).rev().chain([1500])).ops());
+    f.miss_twice(500, 1000);
     assert_eq!((f.hits(0, 500), f.hits(500, 1000), f.hits(1500, 1510), f.hits(1510, 2000)), (500, 0, 0, 490));
+    f.cache.end_pool_write();
+    f.load_with(|_| {});
+    assert_eq!(f.hits(500, 1000), 500);
 }
 
 #[test]
@@ -196,7 +199,7 @@ fn range_that_is_written_before_each_read_is_rarely_loaded() {
     for _ in 0..300 {
         f.miss(0, 10);
         f.load_with(|_| loads += 1);
-        f.cache.invalidate(&puts(Cf::Default, [5]));
+        f.cache.invalidate(puts(Cf::Default, [5]).ops());
     }
     assert!((1..=10).contains(&loads), "{loads}");
 }

@@ -61,21 +61,22 @@ impl TikvService {
                     usage.response_bytes += response.len() as u64;
                 }
             }
-            self.meter.charge_group((Marks::of(tag, context), first), &gets.requests, origin, &usage);
+            self.meter.charge_group((Marks::of(tag, context), first), &gets.requests, &origin, &usage);
         };
         if tag == tag::GET {
             let started = executor::now();
             let may_start = burst.may_continue(started);
             let mut group = may_start.then(|| TxnGetGroup::new(self, &gets.context, arrived)).flatten();
-            let respond = |(body, arrived)| {
+            let respond = |request| {
+                let (body, arrived) = get(request);
                 group.as_mut().filter(|group| burst.may_continue(group.now))?.get(
                     body,
-                    arrived,
+                    (arrived, origin(request)),
                     &burst.arena,
                     |bytes| burst.charge(bytes),
                 )
             };
-            let responses: Vec<_> = gets.requests.iter().map(&get).map(respond).collect();
+            let responses: Vec<_> = gets.requests.iter().map(respond).collect();
             if let Some(group) = group.as_ref().filter(|_| self.meter.is_on()) {
                 charge(&group.context, (started, group.now), group.found, &responses);
             }
@@ -84,7 +85,8 @@ impl TikvService {
         let Some(mut shared_read) = SharedRead::new(self, &gets.context, arrived) else {
             return vec![None; gets.requests.len()];
         };
-        let responses: Vec<_> = gets.requests.iter().map(|request| shared_read.get(get(request).0, burst)).collect();
+        let responses: Vec<_> =
+            gets.requests.iter().map(|request| shared_read.get(get(request).0, origin(request), burst)).collect();
         let (tracker, region) = (&shared_read.request.tracker, RegionId(shared_read.read.region.id));
         let served = responses.iter().flatten().count();
         let shared = served.saturating_sub(1) as u64;
@@ -142,7 +144,8 @@ impl SharedRead {
         Some(SharedRead { request, context, reader, shard, read, view, credit: INITIAL_CREDIT })
     }
 
-    fn get(&mut self, body: &Bytes, burst: &Burst) -> Option<Bytes> {
+    fn get(&mut self, body: &Bytes, origin: Origin, burst: &Burst) -> Option<Bytes> {
+        self.request.origin = origin;
         let key = key_of(body)?;
         check_raw_keys(&self.request, &self.context, "", [&key]).ok()?;
         check_keys(&self.request, &self.read, [&key]).ok()?;
@@ -175,8 +178,8 @@ impl SharedRead {
 /// Encodes the response for `value`, or returns `None` if the burst or the response quota is exhausted.
 fn encode_value(request: &mut Request, value: &[u8], burst: &Burst) -> Option<Bytes> {
     let quota = Some(&request.service.response_quota)
-        .filter(|quota| burst.charge(value.len()) && quota.has_space(value.len()))?;
+        .filter(|quota| burst.charge(value.len()) && quota.has_space(&request.origin, value.len()))?;
     request.tracker.keys += 1;
     request.tracker.bytes += value.len() as u64;
-    Some(burst.arena.encode(VALUE, value, &[], quota))
+    Some(burst.arena.encode(VALUE, value, &[], quota, &request.origin))
 }

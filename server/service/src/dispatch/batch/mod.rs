@@ -6,6 +6,7 @@
 //! individually.
 
 mod get;
+mod held;
 mod put;
 mod start;
 pub(crate) mod stream;

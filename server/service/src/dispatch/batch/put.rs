@@ -70,7 +70,6 @@ impl TikvService {
         for request in &puts.requests {
             decoded.push(Put::decode(put(request))?);
         }
-        let _permit = self.request_quota.acquire(puts.bytes).await.ok()?;
         let tracker = Tracker { arrived, started: executor::now(), ..Tracker::default() };
         let mut request = Request::new(self.clone(), None, tracker);
         let mut cpu_nanos = 0;

@@ -18,7 +18,7 @@ use crate::dispatch::authorize::{Call, Verdict};
 use crate::dispatch::burst::Burst;
 use crate::dispatch::refusal;
 use crate::dispatch::router::unless_cancelled;
-use crate::state::intake::{Intake, Received};
+use crate::state::intake::{Intake, MessageCharge, Received};
 use crate::state::metrics::count;
 use crate::types::response::{encode_region_error, text_error};
 use crate::types::{command, errors, undetermined};
@@ -34,7 +34,7 @@ const DELAY_MS_MAX: u64 = 24 * 3600 * 1000;
 /// Takes the next commands from `intake`. Starts those for other cores, raw puts, and gets. Appends the remaining
 /// ones, which may take long, to `singles`.
 pub(super) fn start_slice(stream: &Rc<Stream>, intake: &mut Intake, singles: &mut VecDeque<Received>, now: Instant) {
-    let (host, len) = (&stream.service.host, intake.len().min(SLICE_COMMANDS));
+    let (host, len) = (&stream.service.host, intake.len().min(SLICE_COMMANDS).min(stream.capacity()));
     let (mut puts, mut gets, mut txn_gets) = (Vec::new(), Vec::new(), Vec::new());
     stream.in_flight.update(|before| before + len);
     for received in std::iter::from_fn(|| intake.pop()).take(len) {
@@ -90,21 +90,27 @@ fn body_of(received: &Received) -> Option<&Bytes> {
 }
 
 /// Returns whether a local command may start. Otherwise responds with the rejection.
-fn admit(stream: &Stream, Received { command, header, arrived }: &Received, now: Instant) -> bool {
+fn admit(stream: &Rc<Stream>, Received { command, header, arrived, .. }: &Received, now: Instant) -> bool {
     let header = header.unwrap_or_default();
     let rejection = stream.service.reject(command.tag, &command.body, &header, *arrived, now);
-    rejection.map(|response| stream.respond(command.id, command.tag, response)).is_none()
+    rejection.map(|(response, hold_ms)| stream.reject(command.id, command.tag, response, hold_ms)).is_none()
 }
 
 /// Returns whether a command may start in the ordinary way. Otherwise it is refused, or served by a task of its own.
-fn authorize(stream: &Rc<Stream>, caller: &Rc<net::Caller>, Received { command, arrived, .. }: &Received) -> bool {
+fn authorize(
+    stream: &Rc<Stream>,
+    caller: &Rc<net::Caller>,
+    Received { command, arrived, memory, .. }: &Received,
+) -> bool {
     let (id, tag, times) = (command.id, command.tag, stream.times(*arrived));
     match (Call { service: &stream.service, caller, tag, body: &command.body, times }).check(batch_command(tag)) {
         Verdict::Allowed => return true,
         Verdict::Refused(reason) => stream.respond_with_result(id, tag, refusal::response(tag, reason)),
         Verdict::Deferred(rule) => {
             let (stream, caller, body) = (stream.clone(), caller.clone(), command.body.clone());
+            let memory = memory.clone();
             executor::spawn_local(Class::Foreground, async move {
+                let _memory = memory;
                 let call = Call { service: &stream.service, caller: &caller, tag, body: &body, times };
                 if let Some(result) = unless_cancelled(stream.cancellation_of(tag), call.check_and_serve(rule)).await {
                     stream.respond_with_result(id, tag, result);
@@ -167,10 +173,10 @@ fn respond_malformed(stream: &Stream, command: &Command, reason: &str) {
 }
 
 /// Runs a command on this core.
-fn start_local(stream: &Rc<Stream>, Received { command, header, arrived }: Received) {
+fn start_local(stream: &Rc<Stream>, Received { command, header, arrived, memory }: Received) {
     let (tag, body, owner) = (command.tag, command.body.clone(), stream.clone());
     let times = stream.times(arrived);
-    let respond = move |result| finish(&owner, command, result, arrived);
+    let respond = move |result| finish(&owner, command, result, arrived, memory);
     stream.service.start((tag, body, &header.unwrap_or_default()), times, stream.cancellation_of(tag), respond);
 }
 
@@ -204,12 +210,12 @@ fn start_gets(stream: &Rc<Stream>, gets: RequestGroup<Received>, burst: &Burst) 
     }
 }
 
-fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, .. }: Received) {
+fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, memory, .. }: Received) {
     count(&stream.service.metrics.hops);
-    let (weak, sent) = (Rc::downgrade(stream), command.clone());
+    let (weak, sent, held) = (Rc::downgrade(stream), command.clone(), memory.clone());
     let on_response = move |result| {
         if let Some(stream) = weak.upgrade() {
-            finish(&stream, sent, result, arrived);
+            finish(&stream, sent, result, arrived, held);
         }
     };
     let Command { id, tag, body } = command;
@@ -217,25 +223,27 @@ fn start_remote(stream: &Rc<Stream>, core: CoreId, Received { command, arrived, 
     if let Err(shard::Overloaded(body)) =
         stream.service.host.forward(core, (tag, body), times, stream.cancellation_of(tag), on_response)
     {
-        retry(stream, Command { id, tag, body }, arrived);
+        retry(stream, Command { id, tag, body }, arrived, memory);
     }
 }
 
-fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived: Instant) {
+fn finish(stream: &Rc<Stream>, command: Command, result: RemoteResponse, arrived: Instant, memory: MessageCharge) {
     match result {
         RemoteResponse::Bytes(body) => stream.respond(command.id, command.tag, body),
+        RemoteResponse::Rejected { response, hold_ms } => stream.reject(command.id, command.tag, response, hold_ms),
         RemoteResponse::Undetermined => {
             stream.respond_with_result(command.id, command.tag, undetermined::response(command.tag))
         }
         RemoteResponse::Malformed(reason) => respond_malformed(stream, &command, &reason),
-        RemoteResponse::NeedsReroute(_) => retry(stream, command, arrived),
+        RemoteResponse::NeedsReroute(_) => retry(stream, command, arrived, memory),
     }
 }
 
 /// Retries a command on the unary path, which waits for a migrating region or a full mailbox.
-fn retry(stream: &Rc<Stream>, command: Command, arrived: Instant) {
+fn retry(stream: &Rc<Stream>, command: Command, arrived: Instant, memory: MessageCharge) {
     let stream = stream.clone();
     executor::spawn_local(Class::Foreground, async move {
+        let _memory = memory;
         executor::sleep(Duration::from_millis(1)).await;
         let Command { id, tag, body } = command;
         let call = stream.service.call(tag, body, arrived, None, stream.origin);

@@ -5,6 +5,9 @@
 //! Pending pessimistic lock requests do not count, because they may wait for commits that come later in the stream.
 //! They have a separate limit, above which they are rejected.
 //!
+//! All that a stream holds is charged to its connection's share of the request quota. It starts fewer commands and reads
+//! less ahead as that quota fills.
+//!
 //! `grpc-timeout` applies to the stream: when it expires, the stream and its commands in flight end. A command's own
 //! deadline is `max_execution_duration_ms` in its context.
 
@@ -15,6 +18,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use base::quota::{Charge, Quota, SMALL_BYTES, Share};
 use base::{CancelOnDrop, Cancellation, Instant};
 use bytes::Bytes;
 use executor::{Class, Notify, Task};
@@ -22,15 +26,23 @@ use proto::rpc::{Code, LocalFuture, RawInbound, RawOutbound, Status};
 use proto::shallow::{self, Command, StoreStatus, tag};
 use shard::{Origin, RequestTimes};
 
+use super::held::HeldRejections;
 use super::start::{start_single, start_slice};
 use crate::TikvService;
 use crate::state::intake::{Intake, Parsed, Received};
 use crate::state::metrics::count;
 use crate::types::command;
 use crate::types::response::{encode_region_error, text_error};
+use crate::types::response_quota::COUNTED_MIN;
 
 /// No more commands start while a stream has this many in flight.
 const IN_FLIGHT_MAX: usize = 4096;
+/// A stream may have this many in flight even if the quota is exhausted.
+const IN_FLIGHT_MIN: usize = 64;
+/// The charge for a command in flight, which stands for its task and then for its small response.
+const COMMAND_BYTES: u64 = COUNTED_MIN as u64;
+/// A stream reads ahead up to this part of the free quota.
+const READ_AHEAD_DIVISOR: u64 = 16;
 /// A stream stops reading ahead while this many responses wait for its client.
 const UNSENT_MAX: usize = 1024;
 /// How long a stream starts commands before it yields.
@@ -57,6 +69,10 @@ pub(super) struct Stream {
     pub(super) in_flight: Cell<usize>,
     /// The pessimistic lock requests among `in_flight` that have no response yet.
     pub(super) locks: Cell<usize>,
+    pub(super) held: HeldRejections,
+    share: Rc<Share>,
+    /// For the commands in flight and the held rejections.
+    charge: RefCell<Charge>,
     is_reading: Cell<bool>,
     /// Set once the stream has ended.
     cancellation: Cancellation,
@@ -100,8 +116,36 @@ impl Stream {
         command::is_long_read(tag).then(|| self.cancellation.clone())
     }
 
-    fn has_capacity(&self) -> bool {
-        self.in_flight.get() - self.locks.get() < IN_FLIGHT_MAX
+    /// Returns how many more commands may start.
+    pub(super) fn capacity(&self) -> usize {
+        let limit = ((self.share.allowance() / COMMAND_BYTES) as usize).clamp(IN_FLIGHT_MIN, IN_FLIGHT_MAX);
+        limit.saturating_sub(self.in_flight.get() - self.locks.get())
+    }
+
+    /// Sends a rejection after `hold_ms`. Meanwhile its command takes no capacity.
+    pub(super) fn reject(self: &Rc<Self>, id: u64, tag: u32, body: Bytes, hold_ms: u32) {
+        if hold_ms == 0 || !self.held.has_space(self.share.allowance()) {
+            return self.respond(id, tag, body);
+        }
+        self.in_flight.update(|commands| commands - 1);
+        self.locks.update(|locks| locks - usize::from(tag == tag::PESSIMISTIC_LOCK));
+        self.capacity_freed.notify();
+        if self.held.push(Command { id, tag, body }, executor::now() + Duration::from_millis(hold_ms.into())) {
+            executor::spawn_local(Class::Foreground, self.clone().send_held());
+        }
+    }
+
+    async fn send_held(self: Rc<Self>) {
+        while let Some(due) = self.held.next_due().await {
+            self.in_flight.update(|commands| commands + due.len());
+            self.responses.borrow_mut().extend(due);
+            self.response_ready.notify();
+        }
+    }
+
+    fn update_charge(&self) {
+        let commands = (self.in_flight.get() - self.locks.get()) as u64;
+        self.charge.borrow_mut().set(in_steps(commands * COMMAND_BYTES + self.held.bytes()));
     }
 
     /// Responds with the result of a unary call. `Unavailable` and `PermissionDenied` become a response without a
@@ -117,15 +161,22 @@ impl Stream {
     }
 }
 
+/// Rounds a charge down, so that a lightly used stream never has to change it.
+fn in_steps(bytes: u64) -> u64 {
+    bytes - bytes % SMALL_BYTES
+}
+
 /// Serves one stream until the client closes it and all responses are sent.
 pub(crate) async fn serve(
     service: Rc<TikvService>,
     caller: Option<Rc<net::Caller>>,
     origin: Origin,
-    inbound: Box<dyn RawInbound>,
+    mut inbound: Box<dyn RawInbound>,
     outbound: Rc<dyn RawOutbound>,
 ) -> Result<(), Status> {
     let client = CancelOnDrop::default();
+    let share =
+        inbound.take_charge().map_or_else(|| Share::new(&Quota::new(u64::MAX)), |charge| charge.share().clone());
     let stream = Rc::new(Stream {
         cancellation: client.0.clone(),
         service,
@@ -136,6 +187,9 @@ pub(crate) async fn serve(
         capacity_freed: Notify::new(),
         in_flight: Cell::new(0),
         locks: Cell::new(0),
+        held: HeldRejections::default(),
+        charge: Charge::new(&share).into(),
+        share,
         is_reading: Cell::new(true),
         delayed: RefCell::default(),
         next_delayed: Cell::new(0),
@@ -150,13 +204,16 @@ pub(crate) async fn serve(
     read.and(written)
 }
 
+type Parsing = LocalFuture<Result<Parsed, Status>>;
+
 /// The receiving side of a stream.
 struct Reader<'a> {
     stream: &'a Rc<Stream>,
     inbound: Box<dyn RawInbound>,
     /// A large message in the blocking pool. Later ones stay unread meanwhile.
-    parsing: Option<LocalFuture<Result<Parsed, Status>>>,
+    parsing: Option<(Parsing, Option<Charge>)>,
     intake: Intake,
+    intake_charge: Charge,
     /// Local commands of the latest slice that have not started. They count as in flight.
     singles: VecDeque<Received>,
     /// How the inbound stream ended. The commands that were read before still run.
@@ -164,8 +221,9 @@ struct Reader<'a> {
 }
 
 async fn read(stream: &Rc<Stream>, inbound: Box<dyn RawInbound>) -> Result<(), Status> {
-    let intake = Intake::new(stream.service.read_ahead.clone());
-    let mut reader = Reader { stream, inbound, parsing: None, intake, singles: VecDeque::new(), end: None };
+    let (intake, intake_charge) = (Intake::new(stream.service.read_ahead.clone()), Charge::new(&stream.share));
+    let mut reader =
+        Reader { stream, inbound, parsing: None, intake, intake_charge, singles: VecDeque::new(), end: None };
     loop {
         let mut freed = std::pin::pin!(stream.capacity_freed.notified());
         let step = poll_fn(|cx| match reader.poll(cx) {
@@ -186,6 +244,8 @@ impl Reader<'_> {
         let now = executor::now();
         let is_drained = self.read_messages(cx, now);
         self.start_commands(now);
+        self.intake_charge.set(in_steps(self.intake.bytes()));
+        self.stream.update_charge();
         if self.intake.is_empty()
             && self.singles.is_empty()
             && let Some(result) = self.end.take()
@@ -199,11 +259,12 @@ impl Reader<'_> {
     }
 
     fn can_read(&self) -> bool {
-        self.end.is_none() && self.intake.has_space() && self.stream.responses.borrow().len() < UNSENT_MAX
+        let has_space = self.intake.bytes() < SMALL_BYTES.max(self.stream.share.allowance() / READ_AHEAD_DIVISOR);
+        self.end.is_none() && has_space && self.stream.responses.borrow().len() < UNSENT_MAX
     }
 
     fn can_start(&self) -> bool {
-        !self.singles.is_empty() || (!self.intake.is_empty() && self.stream.has_capacity())
+        !self.singles.is_empty() || (!self.intake.is_empty() && self.stream.capacity() > 0)
     }
 
     /// Returns whether the reader waits for responses to be sent.
@@ -214,10 +275,10 @@ impl Reader<'_> {
     /// Returns whether all available messages were read.
     fn read_messages(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         while self.can_read() {
-            if let Some(parsing) = &mut self.parsing {
+            if let Some((parsing, charge)) = &mut self.parsing {
                 let Poll::Ready(parsed) = parsing.as_mut().poll(cx) else { return true };
+                self.end = parsed.map(|parsed| self.intake.append(parsed, charge.take())).err().map(Err);
                 self.parsing = None;
-                self.end = parsed.map(|parsed| self.intake.append(parsed)).err().map(Err);
                 continue;
             }
             match self.inbound.poll_message(cx) {
@@ -234,16 +295,14 @@ impl Reader<'_> {
     fn receive(&mut self, message: &Bytes, arrived: Instant) -> Result<(), Status> {
         let service = &self.stream.service;
         count(&service.metrics.batches);
+        let charge = self.inbound.take_charge().filter(|_| message.len() >= COUNTED_MIN);
         if message.len() > PARSED_ON_CORE_MAX {
-            self.parsing = Some(Box::pin(parse_in_pool(service.clone(), message.clone(), arrived)));
+            self.parsing = Some((Box::pin(parse_in_pool(service.clone(), message.clone(), arrived)), charge));
             return Ok(());
         }
-        self.intake.push(shallow::batch_commands(message)?, message.len(), |command| {
-            let received = Received::new(command, arrived);
-            // A message for another cluster closes the stream before any of its commands starts.
-            received.header.as_ref().map_or(Ok(()), |header| service.check_cluster(header))?;
-            Ok(received)
-        })
+        // A message for another cluster closes the stream before any of its commands starts.
+        let check = |header: &_| service.check_cluster(header);
+        self.intake.push(shallow::batch_commands(message)?, (message.len(), charge), arrived, check)
     }
 
     fn start_commands(&mut self, started: Instant) {
@@ -261,7 +320,7 @@ impl Reader<'_> {
 }
 
 async fn parse_in_pool(service: Rc<TikvService>, message: Bytes, arrived: Instant) -> Result<Parsed, Status> {
-    let parse = move || shallow::batch_commands(&message).map(|commands| Parsed::new(commands, message.len(), arrived));
+    let parse = move || shallow::batch_commands(&message).map(|commands| Parsed::new(commands, arrived));
     let parsed = executor::blocking(Class::Foreground, parse).await?;
     parsed.headers().try_for_each(|header| service.check_cluster(header))?;
     Ok(parsed)
@@ -273,7 +332,7 @@ async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(),
     loop {
         let responses = take_responses(stream);
         if responses.is_empty() {
-            if !stream.is_reading.get() && stream.in_flight.get() == 0 {
+            if !stream.is_reading.get() && stream.in_flight.get() == 0 && stream.held.bytes() == 0 {
                 return Ok(());
             }
             stream.response_ready.notified().await;
@@ -294,6 +353,7 @@ async fn write(stream: &Rc<Stream>, outbound: Rc<dyn RawOutbound>) -> Result<(),
         count(&stream.service.metrics.batch_responses);
         poll_fn(|cx| outbound.poll_send_parts(cx, &mut parts)).await?;
         stream.in_flight.set(stream.in_flight.get() - responses.len());
+        stream.update_charge();
         stream.capacity_freed.notify();
     }
 }

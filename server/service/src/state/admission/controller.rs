@@ -20,6 +20,7 @@ use std::time::Duration;
 use base::Instant;
 use proto::kvrpcpb::CommandPri;
 
+use super::hold::Hold;
 use super::lane::Lane;
 use super::surge::Surge;
 
@@ -61,6 +62,7 @@ struct LaneState {
     phase: Phase,
     window: Window,
     surge: Surge,
+    hold: Hold,
     in_flight: u64,
     /// A moving average of the requests that finish per second, among those that did not finish at once.
     finished_per_second: u64,
@@ -81,6 +83,7 @@ struct LaneState {
 #[derive(Debug, Default)]
 struct Window {
     offered: u64,
+    rejected: u64,
     waited: u64,
     finished: u64,
     replicated: u64,
@@ -171,7 +174,13 @@ impl Controller {
         let part = self.target / if lane == Lane::Write && state.is_local { 6 } else { 4 };
         let sheds = wait > part * parts && !is_exempt();
         *(if sheds { rejected } else { admitted }) += 1;
+        state.window.rejected += u64::from(sheds);
         sheds
+    }
+
+    /// Returns for how long a rejection is held back.
+    pub(super) fn hold_ms(&self, lane: Lane) -> u32 {
+        self.lanes[lane as usize].hold.millis()
     }
 
     /// Records requests that were admitted and did not finish at once.
@@ -234,6 +243,7 @@ impl LaneState {
 
     fn measure(&mut self, elapsed: u64, target: u64, is_saturated: bool) {
         let window = std::mem::take(&mut self.window);
+        self.hold.close_window(window.offered - window.rejected, window.rejected);
         let rate = window.finished.saturating_mul(1_000_000_000) / elapsed;
         self.finished_per_second = self.finished_per_second.midpoint(rate);
         if let Some(replication) = window.replication.checked_div(window.replicated) {

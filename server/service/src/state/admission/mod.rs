@@ -4,6 +4,7 @@
 //! encodes the rejections.
 
 mod controller;
+mod hold;
 mod lane;
 mod surge;
 #[cfg(test)]
@@ -91,23 +92,32 @@ impl Admission {
         }
     }
 
-    /// Returns the `ServerIsBusy` response for a request that has been queued from `since` until `now`, or `None` to
-    /// admit it.
-    pub(crate) fn reject(&self, tag: u32, body: &[u8], header: &Header, since: Instant, now: Instant) -> Option<Bytes> {
+    /// Returns the `ServerIsBusy` response for a request that has been queued from `since` until `now`, and the
+    /// milliseconds for which to hold it. Returns `None` to admit the request.
+    pub(crate) fn reject(
+        &self,
+        tag: u32,
+        body: &[u8],
+        header: &Header,
+        since: Instant,
+        now: Instant,
+    ) -> Option<(Bytes, u32)> {
         self.advance(now);
         let (mut controller, lane) = (self.controller.borrow_mut(), Lane::of(tag));
         let wait = controller.observe(lane, now.since(since), now);
         let lane = lane?;
         // Like TiKV's, this estimate is an average. One late read is better served than sent to a follower.
         let threshold = u64::from(header.busy_threshold_ms) * 1_000_000;
-        if threshold > 0 && lane != Lane::Write && wait.min(controller.mean_wait(lane)) > threshold {
+        let hold_ms = if threshold > 0 && lane != Lane::Write && wait.min(controller.mean_wait(lane)) > threshold {
             count(&self.over_threshold);
+            0
         } else if controller.sheds(lane, wait, header.priority, || lane::holds_locks(tag, body)) {
             count(&self.shed[lane as usize]);
+            controller.hold_ms(lane)
         } else {
             return None;
-        }
-        Some(self.rejection(tag, wait))
+        };
+        Some((self.rejection(tag, wait), hold_ms))
     }
 
     /// Counts `requests` admitted requests that cannot finish at once. Replica reads wait for the leader instead of

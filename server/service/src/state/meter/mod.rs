@@ -106,9 +106,7 @@ impl Meter {
 
     /// Identifies the client of a call.
     pub(crate) fn origin_of(&self, cx: &CallContext) -> Origin {
-        let user = net::Caller::of(cx).map_or(0, |caller| self.node.user_id(caller.name()));
-        let (host, port) = (cx.peer.map(|peer| peer.ip().to_canonical()), cx.peer.map_or(0, |peer| peer.port()));
-        Origin { user, host, port, is_nested: false }
+        Origin { user: net::Caller::of(cx).map_or(0, |caller| self.node.user_id(caller.name())), ..Origin::at(cx.peer) }
     }
 
     /// Returns `None` while metering is off.

@@ -53,6 +53,8 @@ pub const RARE_STATES: &[&str] = &[
     "leaders leave a slow disk",
     "lock never stored on a follower",
     "log backup through a mirror's switch",
+    "memory granted after a wait",
+    "memory quota overdrawn",
     "merge fenced at its target",
     "merge source with lost entries",
     "migration by linked SSTs",

@@ -51,7 +51,17 @@ impl Cluster {
         if self.plan.has(Feature::Comparison) {
             assert_eq!(self.differences(), [], "the comparison reports equal replicas as different");
         }
+        self.run_until_ok(LIMIT, |_| self.check_memory());
         tracing::info!(time = ?self.sim.now(), "all work has ended");
+    }
+
+    /// A request that never ends, or a charge that is never freed, would keep one of these above zero.
+    fn check_memory(&self) -> Result<(), String> {
+        let gauges = ["net_inbound_bytes", "service_read_ahead_bytes", "service_answer_bytes"];
+        gauges.into_iter().try_for_each(|gauge| match self.labelled_metric(&format!("basalt_{gauge}")) {
+            0 => Ok(()),
+            bytes => Err(format!("{gauge} stays at {bytes}")),
+        })
     }
 
     /// PD needs the region's size, whose scan waits until the earlier scans have paid the GC rate limit.

@@ -132,4 +132,7 @@ fn draw_sizes(config: &mut NodeConfig, plan: &Plan, prng: &mut Prng) {
     // The workloads are too light for the default.
     shard.rounds.writes_min = pick(prng, [0, 4]);
     shard.rounds.interval_max = Duration::from_micros(pick(prng, [800, 5000]));
+    // The small quotas hold a few calls, or one scan.
+    service.response_bytes = pick(prng, [64 << 10, service.response_bytes, service.response_bytes]);
+    config.server.core_inbound_bytes = pick(prng, [32 << 10, 128 << 10, config.server.core_inbound_bytes]);
 }

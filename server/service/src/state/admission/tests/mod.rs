@@ -25,7 +25,7 @@ fn simulate(test: impl AsyncFnOnce(Admission) + 'static) {
 
 fn offer(admission: &Admission, tag: u32, body: &[u8], header: Header, queued: Duration) -> Option<Bytes> {
     let now = executor::now();
-    admission.reject(tag, body, &header, now - queued, now)
+    admission.reject(tag, body, &header, now - queued, now).map(|(response, _)| response)
 }
 
 /// For 1.5 s, offers each command `per_step` times in every 10 ms. Returns the number of rejections.
