@@ -7,7 +7,7 @@ use base::{Instant, TimeStamp};
 use executor::{Class, Task};
 use pd_client::{PdClient, PdClientError};
 use shard::NodeResources;
-use shard::read::{ClockOffset, cluster_time, store_clocks};
+use shard::read::{ClockOffset, RecentVotes, cluster_time, store_clocks};
 
 /// The pause between two votes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -32,6 +32,7 @@ struct Voter {
     pd: PdClient,
     resources: Arc<NodeResources>,
     last: Option<Reading>,
+    recent: RecentVotes,
     is_outvoted: bool,
 }
 
@@ -39,7 +40,7 @@ struct Voter {
 pub(crate) fn start(pd: PdClient, resources: Arc<NodeResources>) -> Task<()> {
     let observer = resources.clone();
     pd.observe_timestamps(move |ts, took| cluster_time(&observer).record_timestamp(TimeStamp(ts), took));
-    let mut voter = Voter { pd, resources, last: None, is_outvoted: false };
+    let mut voter = Voter { pd, resources, last: None, recent: RecentVotes::default(), is_outvoted: false };
     executor::spawn_local(Class::Foreground, async move {
         loop {
             voter.round().await;
@@ -72,7 +73,8 @@ impl Voter {
         // A step of the node's clock is judged only with a new timestamp. After a pause of the machine, the readings
         // from before it would outvote the only clock that is right.
         let Some(Reading { pd, pd_wall, own, .. }) = self.last else { return };
-        let is_outvoted = cluster_time(&self.resources).vote(own, pd, pd_wall, store_clocks(&self.resources));
+        let stores = store_clocks(&self.resources);
+        let is_outvoted = cluster_time(&self.resources).vote(&mut self.recent, own, pd, pd_wall, stores);
         match (std::mem::replace(&mut self.is_outvoted, is_outvoted), is_outvoted) {
             (false, true) => tracing::warn!(
                 "the wall clock differs from the cluster's other clocks, so TTLs ignore it; check time synchronization"

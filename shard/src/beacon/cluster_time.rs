@@ -3,6 +3,7 @@
 //! Core 0 writes it, and all cores read it without a lock. A clock is kept as its *offset*: its reading less one of the
 //! node's steady clocks, in milliseconds.
 
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -16,6 +17,9 @@ const UNKNOWN: i64 = i64::MIN;
 const TOLERANCE_MS: u64 = 250;
 /// The steps in which PD's timestamps follow its clock.
 const TIMESTAMP_STEP_MS: i64 = 50;
+/// A vote also counts clocks as they were some seconds ago, so one that has been corrected since can side with the next
+/// wrong one. The time therefore spans the results of this many votes, which outlast any beacon.
+const VOTES_KEPT: usize = 5;
 
 /// The clocks that measure a lease: the machine's, and PD's timestamps, which also advance while all of those stand still.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -76,6 +80,10 @@ impl TimeBounds {
     }
 }
 
+/// The results of a node's last votes on the time, oldest first.
+#[derive(Default)]
+pub struct RecentVotes(VecDeque<RangeInclusive<ClockOffset>>);
+
 /// A node's estimate of PD's timestamps, for leases, and the time by which its raw values expire.
 #[derive(Debug)]
 pub struct ClusterTime {
@@ -83,7 +91,7 @@ pub struct ClusterTime {
     pd: AtomicI64,
     /// Whether a read has compared its timestamp with the estimate.
     is_estimate_used: AtomicBool,
-    /// The result of the last vote, and the node's own clock at that time.
+    /// The span of the recent votes, and the node's own clock at the last one.
     earliest: AtomicI64,
     latest: AtomicI64,
     own: AtomicI64,
@@ -135,6 +143,7 @@ impl ClusterTime {
     /// count from the later result of a vote with either.
     pub fn vote(
         &self,
+        RecentVotes(recent): &mut RecentVotes,
         own: ClockOffset,
         pd: ClockOffset,
         pd_wall: Option<ClockOffset>,
@@ -144,10 +153,18 @@ impl ClusterTime {
         let last = [&self.earliest, &self.latest].map(|offset| ClockOffset(offset.load(Ordering::Relaxed)));
         if stores.is_empty() && last[0].0 != UNKNOWN && last[0].agrees_with(last[1]) {
             stores.push(last[0]);
+            recent.clear();
         }
         let result = median(own, pd, stores);
-        self.earliest.store(result.start().0, Ordering::Relaxed);
-        self.latest.store(later.map_or(*result.end(), |later| later.max(*result.end())).0, Ordering::Relaxed);
+        recent.drain(..recent.len().saturating_sub(VOTES_KEPT - 1));
+        recent.push_back(*result.start()..=later.map_or(*result.end(), |later| later.max(*result.end())));
+        let (mut earliest, mut latest) = recent[recent.len() - 1].clone().into_inner();
+        for earlier in recent.iter() {
+            earliest = if earlier.start().agrees_with(earliest) { earliest } else { earliest.min(*earlier.start()) };
+            latest = if earlier.end().agrees_with(latest) { latest } else { latest.max(*earlier.end()) };
+        }
+        self.earliest.store(earliest.0, Ordering::Relaxed);
+        self.latest.store(latest.0, Ordering::Relaxed);
         self.own.store(own.0, Ordering::Release);
         !result.contains(&own)
     }
@@ -202,9 +219,12 @@ mod tests {
     const FAST: u64 = NOW + 5000;
     const SLOW: u64 = NOW - 5000;
 
-    fn vote(time: &ClusterTime, own: u64, pd: u64, stores: &[u64]) -> (u64, u64) {
+    #[derive(Default)]
+    struct Node(ClusterTime, RecentVotes);
+
+    fn vote(Node(time, recent): &mut Node, own: u64, pd: u64, stores: &[u64]) -> (u64, u64) {
         let offset = |seconds: &u64| ClockOffset::new(seconds * 1000, Instant(0));
-        time.vote(offset(&own), offset(&pd), None, stores.iter().map(offset).collect());
+        time.vote(recent, offset(&own), offset(&pd), None, stores.iter().map(offset).collect());
         read(time, own)
     }
 
@@ -217,7 +237,7 @@ mod tests {
     fn one_wrong_clock_is_outvoted() {
         for wrong in [FAST, SLOW] {
             for (own, pd, stores) in [(wrong, NOW, [NOW; 2]), (NOW, wrong, [NOW; 2]), (NOW, NOW, [wrong, NOW])] {
-                assert_eq!(vote(&ClusterTime::default(), own, pd, &stores), (NOW, NOW));
+                assert_eq!(vote(&mut Node::default(), own, pd, &stores), (NOW, NOW));
             }
         }
     }
@@ -225,9 +245,9 @@ mod tests {
     #[test]
     fn a_tie_leaves_both_times_possible() {
         assert_eq!(ClusterTime::default().at(Instant(0), UnixTime(0)), None);
-        assert_eq!(vote(&ClusterTime::default(), SLOW, NOW, &[]), (SLOW, NOW));
-        assert_eq!(vote(&ClusterTime::default(), FAST, FAST, &[NOW; 2]), (NOW, FAST));
-        assert_eq!(vote(&ClusterTime::default(), NOW, NOW, &[SLOW; 4]), (SLOW, NOW), "beacons from before a pause");
+        assert_eq!(vote(&mut Node::default(), SLOW, NOW, &[]), (SLOW, NOW));
+        assert_eq!(vote(&mut Node::default(), FAST, FAST, &[NOW; 2]), (NOW, FAST));
+        assert_eq!(vote(&mut Node::default(), NOW, NOW, &[SLOW; 4]), (SLOW, NOW), "beacons from before a pause");
     }
 
     #[test]
@@ -237,18 +257,41 @@ mod tests {
             [(SLOW, &[][..], NOW), (SLOW, &[NOW], NOW), (NOW, &[SLOW], NOW), (SLOW, &[SLOW; 2], SLOW)]
         {
             let time = ClusterTime::default();
-            time.vote(offset(&own), offset(&SLOW), Some(offset(&NOW)), stores.iter().map(offset).collect());
+            let clocks = stores.iter().map(offset).collect();
+            time.vote(&mut RecentVotes::default(), offset(&own), offset(&SLOW), Some(offset(&NOW)), clocks);
             assert_eq!(read(&time, own), (SLOW, latest), "{own} beside {stores:?}");
         }
     }
 
     #[test]
+    fn the_beacon_of_a_corrected_clock_makes_no_majority_with_the_next_wrong_one() {
+        for (wrong, span) in [(FAST, (NOW, FAST)), (SLOW, (SLOW, NOW))] {
+            let mut node = Node::default();
+            assert_eq!(vote(&mut node, NOW, NOW, &[wrong]), (NOW, NOW));
+            // A beacon counts for three seconds, and so for up to four votes.
+            for _ in 0..4 {
+                assert_eq!(vote(&mut node, wrong, NOW, &[wrong]), span);
+            }
+            assert_eq!(vote(&mut node, wrong, NOW, &[]), span, "the other store has fallen silent");
+            assert_eq!(vote(&mut node, wrong, NOW, &[NOW]), span);
+        }
+    }
+
+    #[test]
+    fn a_lasting_step_of_all_clocks_becomes_the_time() {
+        let mut node = Node::default();
+        vote(&mut node, NOW, NOW, &[NOW; 2]);
+        let bounds = [(); VOTES_KEPT].map(|()| vote(&mut node, FAST, FAST, &[FAST; 2]));
+        assert_eq!(bounds[VOTES_KEPT - 2..], [(NOW, FAST), (FAST, FAST)]);
+    }
+
+    #[test]
     fn a_single_node_distrusts_the_clock_that_has_stepped() {
-        let time = ClusterTime::default();
-        vote(&time, NOW, NOW, &[]);
-        assert_eq!((read(&time, FAST), read(&time, SLOW)), ((NOW, FAST), (SLOW, NOW)));
-        assert_eq!(vote(&time, FAST, NOW, &[]), (NOW, NOW));
-        assert_eq!(vote(&time, NOW, FAST, &[]), (NOW, NOW));
-        assert_eq!(vote(&time, FAST, FAST, &[]), (FAST, FAST));
+        let mut node = Node::default();
+        vote(&mut node, NOW, NOW, &[]);
+        assert_eq!((read(&node.0, FAST), read(&node.0, SLOW)), ((NOW, FAST), (SLOW, NOW)));
+        assert_eq!(vote(&mut node, FAST, NOW, &[]), (NOW, NOW));
+        assert_eq!(vote(&mut node, NOW, FAST, &[]), (NOW, NOW));
+        assert_eq!(vote(&mut node, FAST, FAST, &[]), (FAST, FAST));
     }
 }

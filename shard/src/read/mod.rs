@@ -21,4 +21,4 @@ pub use safe_ts::{
     min_safe_ts, resolved_timestamps, safe_ts, set_resolved_ts, set_safe_ts, try_set_resolved_ts, version_if_following,
 };
 pub use tap::{Tap, TapStatus};
-pub use time::{ClockOffset, ClusterTime, TimeBounds, cluster_time, store_clocks};
+pub use time::{ClockOffset, ClusterTime, RecentVotes, TimeBounds, cluster_time, store_clocks};

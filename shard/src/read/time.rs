@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use crate::beacon::cluster_time::{ClockOffset, ClusterTime, TimeBounds};
+pub use crate::beacon::cluster_time::{ClockOffset, ClusterTime, RecentVotes, TimeBounds};
 use crate::shared::NodeResources;
 
 /// A store that has sent no beacon for this long has no vote on the time.

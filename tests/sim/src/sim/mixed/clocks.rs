@@ -15,9 +15,6 @@ use crate::sim::{Cluster, Feature};
 const DAY: Duration = Duration::from_hours(24);
 /// How far all clocks move to end the short TTLs.
 const EXPIRY_STEP: Duration = Duration::from_hours(1);
-/// Until the next beacon, other nodes count a corrected clock as wrong. The next wrong one would then make two at once,
-/// which are a majority while a store is down.
-const BEACON_WAIT: Duration = Duration::from_secs(1);
 /// How long before the end of a pause a client starts its read, and how long it waits for a response.
 const READ_LEAD: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,7 +50,6 @@ impl Cluster {
     /// Corrects the clock, and checks that timestamps have not followed it.
     pub(super) fn correct_clock(&self, WrongClock(machine, nanos): WrongClock) {
         self.sim.step_clock(machine, -nanos);
-        self.run_for(BEACON_WAIT);
         let lead_ms = self.fresh_timestamp().millis().saturating_sub(self.sim.unix_time(self.client).millis());
         assert!(Duration::from_millis(lead_ms) < DAY, "seed {}: timestamps are {lead_ms} ms ahead", self.seed);
     }
@@ -73,7 +69,8 @@ impl Cluster {
             client.pd.timestamp().await.ok().filter(|ts| TimeStamp(*ts).millis() >= millis)
         });
         self.run_until_ok(RECOVERY_LIMIT, |_| Ok(()));
-        self.run_for(Duration::from_secs(3));
+        // A step counts once five votes have seen it.
+        self.run_for(Duration::from_secs(7));
     }
 
     fn fresh_timestamp(&self) -> TimeStamp {
