@@ -117,6 +117,7 @@ impl RaftLoop {
         loop {
             let inputs = self.wait().await?;
             add(&shard.ctx.metrics.turns_total, 1);
+            shard.bulk_lane.start_turn();
             for input in inputs {
                 self.step(input).await?;
             }
@@ -124,6 +125,7 @@ impl RaftLoop {
             self.drain_effects().await?;
             shard.ctx.metrics.raft().readies.observe(executor::now().since(stepped));
             self.overtaker.end_turn(shard).await?;
+            shard.bulk_lane.end_turn(shard.inbox.bytes() > 0);
             // The gate is closed while SSTs are ingested or dropped. It may then defer the entries that merges and
             // migrations wait for.
             if !self.gate.is_closed() {

@@ -3,6 +3,7 @@
 //! All of them run on one core, so the state needs no locks. Any await lets the others run: after it, a peer may have
 //! split, moved or been replaced. Look it up again, or hold a `RangePlan`, which such a change makes void.
 
+pub(crate) mod bulk_lane;
 pub(crate) mod check_lists;
 pub(crate) mod corrupt_files;
 pub(crate) mod flow_control;

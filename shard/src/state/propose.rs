@@ -57,9 +57,9 @@ fn entry_bytes(changes: &[Modify]) -> usize {
     changes.iter().map(|change| change.data_bytes() + OP_OVERHEAD_BYTES).sum()
 }
 
-/// Returns whether `changes` are encoded in the blocking pool, where later writes may overtake them.
+/// Returns whether later writes may overtake `changes`, which then wait for small ones or are encoded in the blocking pool.
 pub fn is_large_write(shard: &Shard, changes: &[Modify]) -> bool {
-    let limit = shard.ctx.config.entry_cut_bytes * 2;
+    let limit = shard.ctx.config.shared_entry_bytes();
     changes.len() * OP_OVERHEAD_BYTES > limit || entry_bytes(changes) > limit
 }
 
@@ -73,19 +73,59 @@ pub async fn start_write(
     changes: Vec<Modify>,
     options: WriteOptions,
 ) -> Result<PendingWrite, RegionError> {
-    let WriteOptions { atomic, deadline, .. } = options;
-    shard
-        .flow
-        .throttle(&shard.ctx, RegionId(context.region_id), || changes.iter().map(Modify::data_bytes).sum(), deadline)
-        .await?;
+    let data_bytes = || changes.iter().map(Modify::data_bytes).sum();
+    shard.flow.throttle(&shard.ctx, RegionId(context.region_id), data_bytes, options.deadline).await?;
     if options.range_delete_ts == 0 && is_large_write(shard, &changes) {
         return Box::pin(start_large_write(shard, context, changes, options)).await;
     }
-    let mut entries = split_into_entries(&shard.ctx.config, RegionId(context.region_id), changes, atomic)?;
+    shard.bulk_lane.note_small_write();
+    encode_on_core(shard, context, changes, options).await
+}
+
+async fn start_large_write(
+    shard: &Shard,
+    context: &kvrpcpb::Context,
+    changes: Vec<Modify>,
+    options: WriteOptions,
+) -> Result<PendingWrite, RegionError> {
+    let (config, bytes) = (&shard.ctx.config, entry_bytes(&changes));
+    let on_core_max = config.entry_cut_bytes * 2;
+    // A group of small writes is no bulk write.
+    let is_bulk = bytes / (options.grouped as usize + 1) > config.shared_entry_bytes();
+    let mut place = None;
+    if !is_bulk {
+        shard.bulk_lane.note_small_write();
+    } else if shard.bulk_lane.is_in_use() {
+        let (limit, error) = match options.deadline.map(|deadline| deadline.since(executor::now())) {
+            Some(left) if left < config.busy_timeout => (left, RegionError::DeadlineExceeded),
+            _ => {
+                (config.busy_timeout, RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 })
+            }
+        };
+        place = Some(executor::timeout(limit, shard.bulk_lane.enter(on_core_max)).await.map_err(|_| error)?);
+    }
+    let pending = if bytes > on_core_max {
+        encode_in_pool(shard, context, changes, options).await?
+    } else {
+        encode_on_core(shard, context, changes, options).await?
+    };
+    if let Some(place) = place {
+        shard.bulk_lane.leave(place, bytes);
+    }
+    Ok(pending)
+}
+
+async fn encode_on_core(
+    shard: &Shard,
+    context: &kvrpcpb::Context,
+    changes: Vec<Modify>,
+    options: WriteOptions,
+) -> Result<PendingWrite, RegionError> {
+    let mut entries = split_into_entries(&shard.ctx.config, RegionId(context.region_id), changes, options.atomic)?;
     if let Some(ops) = entries.last_mut().filter(|_| options.range_delete_ts != 0) {
         set_range_delete_ts(ops, options);
     }
-    shard.wait_for_capacity(deadline).await?;
+    shard.wait_for_capacity(options.deadline).await?;
     PendingWrite::of(entries.iter().map(|ops| {
         propose_write(shard, context, ops, options, |peer| Ok(EncodedEntry::new(&peer.meta, &header(peer), ops)))
     }))
@@ -104,7 +144,7 @@ fn set_range_delete_ts(ops: &mut [command::WriteOp], options: WriteOptions) {
 }
 
 /// Encodes a write in the blocking pool, and proposes it unless the peer's term or epoch has changed meanwhile.
-async fn start_large_write(
+async fn encode_in_pool(
     shard: &Shard,
     context: &kvrpcpb::Context,
     changes: Vec<Modify>,

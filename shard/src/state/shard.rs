@@ -19,6 +19,7 @@ use proto::{kvrpcpb, metapb};
 use crate::context::{EventHandler, ShardContext, Transport};
 use crate::peer::{PeerState, Phase, Proposal, RegionStatus, Responder, Retry, WriteResponse, check_store};
 use crate::shared::NodeResources;
+use crate::state::bulk_lane::BulkLane;
 use crate::state::corrupt_files::Repairs;
 use crate::state::flow_control::FlowControl;
 use crate::state::full_stores::FullStores;
@@ -64,6 +65,7 @@ pub struct Shard {
     pub ctx: ShardContext,
     pub(crate) peers: PeerTable,
     pub(crate) inbox: Inbox,
+    pub(crate) bulk_lane: BulkLane,
     pub(crate) run_state: RunState,
     pub(crate) read_cache: ReadCache,
     pub(crate) stall: StallDetector,
@@ -86,6 +88,7 @@ impl Shard {
             ctx,
             peers,
             inbox,
+            bulk_lane: BulkLane::default(),
             run_state,
             read_cache,
             stall,

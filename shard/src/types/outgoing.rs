@@ -218,8 +218,7 @@ mod tests {
     #[test]
     fn a_small_message_does_not_keep_a_large_frame() {
         let message = |bytes| RaftMessage { message: vec![7; bytes].into(), ..Default::default() };
-        let frame =
-            proto::rpc::encode(&BatchRaftMessage { msgs: vec![message(10), message(200_000)], ..Default::default() });
+        let frame = proto::rpc::encode(&BatchRaftMessage { msgs: vec![message(10), message(200_000)] });
         let decoded = decode_frame(&frame).expect("a frame");
         let is_shared = decoded.iter().map(|message| frame.as_ptr_range().contains(&message.message.as_ptr()));
         assert_eq!(is_shared.collect::<Vec<_>>(), [false, true]);

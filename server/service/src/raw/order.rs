@@ -1,7 +1,7 @@
 //! Timestamps of raw writes under API V2.
 //!
-//! A large batch is encoded in the blocking pool after it has taken its timestamp. A write with a later timestamp must
-//! not overtake it there, because that write would hide a part of a batch that readers have yet to see. So the batch
+//! A large batch may wait for small writes or the blocking pool after it has taken its timestamp. A write with a later one
+//! must not overtake it, because that write would hide a part of a batch that readers have yet to see. So the batch
 //! holds its region's *turn* until it is proposed, and the region's other writes take their timestamps after that.
 
 use base::RegionId;

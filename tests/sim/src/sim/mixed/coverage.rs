@@ -23,6 +23,7 @@ pub const RARE_STATES: &[&str] = &[
     "a restore leaves out a replica",
     "a resumed restore ingests a piece again",
     "bank audited on a mirror's second site",
+    "bulk write gives way to small ones",
     "comparison at a barrier",
     "conflict check without a seek",
     "coprocessor cache hit",
