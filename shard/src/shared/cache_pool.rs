@@ -10,7 +10,7 @@ use base::ShardId;
 /// A shard with a higher id keeps its equal part.
 const SHARDS_MAX: usize = 1024;
 /// A shard keeps at least this fraction of its equal part.
-const KEPT_DIVISOR: u64 = 8;
+const KEPT_DIVISOR: u64 = 32;
 
 /// What one shard has and needs.
 #[derive(Clone, Copy, Debug, Default)]
@@ -92,7 +92,7 @@ fn choose(claims: &[Claim], index: usize) -> Option<u64> {
     let targets = divide(claims);
     let is_short = |(claim, target): (&Claim, &u64)| claim.need == Claim::HUNGRY && claim.capacity < target / 4 * 3;
     let (target, grown) = (targets[index], targets[index].min(own.capacity + free));
-    if own.need > own.capacity && grown > own.capacity + own.capacity / 8 {
+    if own.need > own.capacity && grown > own.capacity + own.capacity / 32 {
         return Some(grown);
     }
     (target < own.capacity / 4 * 3 && claims.iter().zip(&targets).any(is_short)).then_some(target)
@@ -137,7 +137,7 @@ mod tests {
         let (pool, mut capacities) = (CachePool::default(), [PART; 16]);
         for hot in [3, 12] {
             settle(&pool, &mut capacities, |index| (100 * PART, if index == hot { 1_000_000 } else { 0 }));
-            assert!(capacities[hot] > 12 * PART, "{capacities:?}");
+            assert!(capacities[hot] > 15 * PART, "{capacities:?}");
             assert!(capacities.iter().all(|capacity| *capacity >= PART / KEPT_DIVISOR));
         }
         settle(&pool, &mut capacities, |_| (100 * PART, 1000));
