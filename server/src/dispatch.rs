@@ -97,6 +97,7 @@ pub(crate) fn start(
                 )),
                 Err(registration) => cdc.subscribe(registration),
             },
+            Control::EvictIfStalled(clients) => handler_server.evict_if_stalled(&clients),
             Control::Call(call) => call(&handler_host),
             Control::Routes(updates) => handler_host.update_routes(&updates),
         },

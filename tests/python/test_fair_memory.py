@@ -12,9 +12,10 @@ from client.process import stopped
 from client.protos import kv
 
 MIB = 1 << 20
-# The quotas of a node with the limit below: 17 MiB for requests, and 11 MiB for responses.
+# The quotas of a node with the limit below: 8 MiB for requests, and 5 MiB for responses.
 CONFIG = "memory-usage-limit = '256MiB'\nraftstore.raft-entry-max-size = '8MiB'\n"
 REQUESTS, RESPONSES = "basalt_net_inbound_bytes", "basalt_service_answer_bytes"
+CLOSED = "basalt_net_stalled_total"
 
 
 @pytest.fixture(scope="module")
@@ -29,15 +30,31 @@ def node(small_node):
     wait_for("all charges to end", lambda: small_node.store.metric(REQUESTS) + small_node.store.metric(RESPONSES) == 0)
 
 
-def test_a_client_that_stops_reading_blocks_no_other_scan(node):
-    for number in range(32):
+def scan_of(node, rows):
+    """A scan of this many values of 64 KiB."""
+    for number in range(rows):
         assert is_empty(node.ask(kv.RawPutRequest(key=b"row%02d" % number, value=bytes(64 << 10))))
-    scan = kv.RawScanRequest(start_key=b"row", limit=32)
-    with Unread(node.store.address, [node.filled(scan)] * 64):
-        wait_for("unread responses", lambda: node.store.metric(RESPONSES) > 4 * MIB)
+    return node.filled(kv.RawScanRequest(start_key=b"row", limit=rows))
+
+
+def test_a_client_that_stops_reading_blocks_no_other_scan(node):
+    scan, closed = scan_of(node, 8), node.store.metric(CLOSED)
+    with Unread(node.store.address, [scan] * 64):
+        wait_for("unread responses", lambda: node.store.metric(RESPONSES) > 2 * MIB)
         for _ in range(5):
-            assert len(node.ask(scan).kvs) == 32
-            assert node.store.metric(RESPONSES) < 16 * MIB
+            assert len(node.ask(scan).kvs) == 8
+            assert node.store.metric(RESPONSES) < 6 * MIB
+        assert node.store.metric(CLOSED) == closed
+
+
+def test_stalled_connections_that_fill_the_quota_are_closed_for_another_scan(node):
+    scan = scan_of(node, 48)
+    with ExitStack() as stack:
+        for _ in range(2):
+            stack.enter_context(Unread(node.store.address, [scan] * 16))
+        wait_for("an unread response", lambda: node.store.metric("basalt_net_outbound_bytes") > 2 * MIB)
+        # These connections would time out after 30 s, and the scan after 5 s.
+        wait_for("a complete scan", lambda: len(node.ask(scan).kvs) == 48, 20)
 
 
 def test_unread_small_responses_limit_the_commands_that_start(node):
@@ -61,7 +78,7 @@ def test_deep_streams_of_large_puts_are_slowed_down(node):
             return all(stream.outcomes["ok"] >= 5 for stream in streams)
 
         wait_for("puts of every stream", have_all_stored)
-    assert MIB < max(charged) < 20 * MIB
+    assert MIB < max(charged) < 12 * MIB
 
 
 def test_concurrent_large_calls_on_few_connections_are_all_stored(node):
@@ -86,3 +103,13 @@ def test_the_queue_of_one_key_leaves_its_connection_memory_for_others(start):
         with Stream(client.store) as stream, stopped(*followers):
             *_, last = (stream.send([hot]) for _ in range(400))
             assert outcome(*stream.receive(last)) == "too many requests wait for one key"
+
+
+def test_bulk_writes_do_not_queue_before_small_ones(start):
+    with start("bulk-lane", cores=1) as cluster:
+        client, queued = cluster.client(b"k"), []
+        with Callers(client.store.address, client.filled(kv.RawPutRequest(key=b"k", value=bytes(2 * MIB))), 12) as bulk:
+            while bulk.outcomes["ok"] < 30 and len(queued) < 5000:
+                assert is_empty(client.ask(kv.RawPutRequest(key=b"small", value=b"v")))
+                queued.append(client.store.metric("basalt_shard_inbox_bytes"))
+        assert bulk.outcomes["ok"] >= 30 and max(queued[len(queued) // 2 :]) < 3 * MIB

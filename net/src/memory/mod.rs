@@ -6,10 +6,12 @@
 
 mod inbound;
 mod outbound;
+mod request;
 mod window;
 
 pub(crate) use inbound::{BodyCharge, InboundCharge};
 pub(crate) use outbound::OutMessage;
+pub(crate) use request::RequestCharge;
 pub(crate) use window::DEFAULT_WINDOW_BYTES;
 
 use crate::config::ServerConfig;

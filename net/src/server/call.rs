@@ -14,11 +14,10 @@ use super::shared::{ConnectionShared, OpenCall};
 use super::writer::{Writer, response};
 use crate::grpc::headers::{self, GRPC_TIMEOUT};
 use crate::grpc::{gzip, timeout};
-use crate::memory::{BodyCharge, OutMessage};
+use crate::memory::{BodyCharge, OutMessage, RequestCharge};
 use crate::metrics::{NetMetrics, add};
 use crate::server::plain::{HttpHandler, Rejection};
 use base::Instant;
-use base::quota::Charge;
 use bytes::Bytes;
 use h2::RecvStream;
 use h2::server::SendResponse;
@@ -50,7 +49,7 @@ enum Stage {
     Handle {
         future: LocalFuture<Result<Bytes, Status>>,
         writer: Writer,
-        _charge: Charge,
+        charge: RequestCharge,
         /// Whether `future` yields a compressed response.
         is_compressed: bool,
     },
@@ -205,10 +204,11 @@ impl Call {
                     Some(next) => self.stage = next,
                     None => return Poll::Ready(()),
                 },
-                Stage::Handle { future, writer, is_compressed, .. } => {
+                Stage::Handle { future, writer, charge, is_compressed } => {
                     let Poll::Ready(result) = future.as_mut().poll(cx) else {
                         return self.poll_cancelled(cx);
                     };
+                    charge.complete();
                     let sent = match result {
                         Ok(message) if *is_compressed => writer.send_encoded(message, true, false),
                         Ok(message) if writer.needs_blocking_compression(&message) => {
@@ -357,10 +357,11 @@ impl Collect {
         let path = std::mem::take(&mut self.path);
         let method = method_of(&path);
         let context = std::mem::take(&mut self.context);
-        let future = with_arrival(self.arrived, || self.service.unary(method, context, message));
         let reader = self.reader.take().expect("the reader just returned the message");
+        let (charge, message) = RequestCharge::new(reader.into_charge(), message);
+        let future = with_arrival(self.arrived, || self.service.unary(method, context, message));
         let writer = self.writer.take().expect("the call has not finished");
-        Stage::Handle { future, writer, _charge: reader.into_charge(), is_compressed: false }
+        Stage::Handle { future, writer, charge, is_compressed: false }
     }
 }
 

@@ -366,6 +366,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.last_written = now;
         }
         self.had_output = has_output;
+        if has_output && now.since(self.last_written) >= super::suspects::STALL_MAX && self.is_suspect(now) {
+            add(&self.shared.metrics().stalled_total, 1);
+            return Poll::Ready(());
+        }
         if activity.flood.is_some() && self.goaway_sent.is_none() {
             add(&self.shared.metrics().floods_total, 1);
             self.abort_for_flood(now);
@@ -386,6 +390,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 None => return Poll::Pending,
             }
         }
+    }
+
+    #[cold]
+    fn is_suspect(&self, now: Instant) -> bool {
+        self.shared.client.peer.is_some_and(|peer| self.shared.core.suspects.contains(peer, now))
     }
 
     /// Returns the earliest time at which a timeout closes the connection.

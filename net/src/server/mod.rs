@@ -17,6 +17,7 @@ mod reserve;
 mod router;
 mod shared;
 mod sniff;
+mod suspects;
 mod waker;
 mod window;
 mod writer;
@@ -67,6 +68,7 @@ impl Server {
                 reserve: Default::default(),
                 refusals: Cell::new(0),
                 refusal_log: RefusalLog::default(),
+                suspects: Default::default(),
                 lifecycle: Lifecycle::default(),
                 connection_wakers: RefCell::default(),
             }),
@@ -120,6 +122,12 @@ impl Server {
         // The connections close the next time their tasks are polled.
         lifecycle.wait_idle().await;
         left
+    }
+
+    /// Closes the connections of those `clients` that have read nothing for two seconds, without the usual timeout.
+    pub fn evict_if_stalled(&self, clients: &[SocketAddr]) {
+        self.shared.suspects.add(clients, executor::now());
+        self.shared.wake_connections();
     }
 
     /// Returns the server's metrics.

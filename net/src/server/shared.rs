@@ -27,6 +27,7 @@ pub(crate) struct CoreShared {
     pub(crate) refusals: Cell<u64>,
     pub(crate) reserve: super::reserve::Reserve,
     pub(crate) refusal_log: RefusalLog,
+    pub(crate) suspects: super::suspects::Suspects,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) connection_wakers: RefCell<Vec<Weak<ConnectionWaker>>>,
 }
@@ -40,6 +41,10 @@ impl CoreShared {
     /// Advances to `phase`, and wakes every HTTP/2 connection.
     pub(crate) fn advance(&self, phase: Phase) {
         self.lifecycle.advance(phase);
+        self.wake_connections();
+    }
+
+    pub(crate) fn wake_connections(&self) {
         self.connection_wakers.borrow_mut().retain(|waker| match waker.upgrade() {
             Some(waker) => {
                 waker.notify();

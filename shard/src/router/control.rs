@@ -46,6 +46,8 @@ pub enum Control {
     Txn(TxnMessage),
     /// A subscription to the changes of one region or of all the core's leaders, whose type only the service knows.
     Subscribe(Box<dyn std::any::Any + Send>),
+    /// To every core: these clients have unread responses, whose memory others need.
+    EvictIfStalled(Arc<[std::net::SocketAddr]>),
     /// To any core: a function to run there.
     Call(CoreCall),
 }

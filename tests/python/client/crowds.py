@@ -3,7 +3,7 @@
 import collections
 import queue
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 import grpc
@@ -50,12 +50,12 @@ class Unread:
 
 
 class Callers(Unread):
-    """Callers on one stream, which each repeat `request` as soon as it has a response."""
+    """Callers on one stream, which each repeat `request` at once. `renew` returns it for a region that has changed."""
 
-    def __init__(self, address: str, request: Message, count: int) -> None:
+    def __init__(self, address: str, request: Message, count: int, renew: Callable[[], Message] | None = None) -> None:
         super().__init__(address)
         self.outcomes: collections.Counter[str] = collections.Counter()
-        self._message = _encode([command(request)])
+        self._message, self._renew = _encode([command(request)]), renew
         for _ in range(count):
             self._messages.put(self._message)
         threading.Thread(target=self._repeat, daemon=True).start()
@@ -64,7 +64,10 @@ class Callers(Unread):
         with suppress(grpc.RpcError):
             for batch in self._call:
                 for response in batch.responses:
-                    self.outcomes[outcome(getattr(response, response.WhichOneof("cmd")))] += 1
+                    result = getattr(response, response.WhichOneof("cmd"))
+                    self.outcomes[outcome(result)] += 1
+                    if self._renew and result.region_error.HasField("epoch_not_match"):
+                        self._message = _encode([command(self._renew())])
                     self._messages.put(self._message)
 
 

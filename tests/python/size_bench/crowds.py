@@ -49,7 +49,7 @@ def heavy_clients(bed: Testbed) -> dict[str, Callable[[], AbstractContextManager
 
     def callers(key: bytes, request: Any, count: int) -> Callers:
         client = bed.cluster.client(key)
-        return Callers(client.store.address, client.filled(request), count)
+        return Callers(client.store.address, client.filled(request), count, lambda: bed.cluster.client(key).filled(request))
 
     def puts(key: bytes, size: int, count: int, for_cas: bool = False) -> Callers:
         return callers(key, kv.RawPutRequest(key=key, value=os.urandom(size), for_cas=for_cas), count)
@@ -97,9 +97,8 @@ def memory_cap(pid: int, size: int) -> Iterator[None]:
     group = Path(parent, f"basalt-{pid}")
     group.mkdir()
     try:
-        (group / limit).write_text(str(size))
-        if not is_unified:
-            (group / "memory.move_charge_at_immigrate").write_text("3")
+        # What the process has already stays charged to its former cgroup.
+        (group / limit).write_text(str(size - (proc_value(pid, "status", "RssAnon") << 10)))
         (group / "cgroup.procs").write_text(str(pid))
         yield
     finally:

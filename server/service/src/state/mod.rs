@@ -112,6 +112,12 @@ impl TikvService {
         shared: Arc<ServiceResources>,
         key_bytes_max: usize,
     ) -> Rc<TikvService> {
+        let sender = host.clone();
+        let evict = move |clients: Arc<[std::net::SocketAddr]>| {
+            for core in 0..sender.node.mailboxes.len() {
+                sender.control_lossy(base::CoreId(core as u16), shard::Control::EvictIfStalled(clients.clone()));
+            }
+        };
         Rc::new(TikvService {
             admission: Admission::new(shared.clone()),
             meter: Meter::new(shared.metering.clone(), host.node.api == ApiMode::V2, config.metering.tags_max),
@@ -135,7 +141,7 @@ impl TikvService {
             late_commits: late_commits::LateCommits::default(),
             flashback_closures: RefCell::default(),
             log_follower: RefCell::default(),
-            response_quota: ResponseQuota::new(config.response_bytes),
+            response_quota: ResponseQuota::new(config.response_bytes, evict),
             key_bytes_max,
             // Memory locks outside a batch are removed by key, so their latches must be released without a yield.
             keys_on_core_max: config.keys_on_core_max.clamp(1, shard::LATCHES_PER_SLICE),

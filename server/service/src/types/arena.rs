@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn small_responses_share_memory_and_large_ones_count_against_the_quota() {
-        let (arena, quota) = (Arena::new(5), ResponseQuota::new(1 << 20));
+        let (arena, quota) = (Arena::new(5), ResponseQuota::new(1 << 20, drop));
         let rest = encode(&RawGetResponse { not_found: true, ..Default::default() });
         let responses = [200, COUNTED_MIN, 0, 200, 3000, 1].map(|len| {
             let expected = RawGetResponse { value: vec![7; len].into(), not_found: true, ..Default::default() };

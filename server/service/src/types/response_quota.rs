@@ -1,15 +1,18 @@
 //! A core's [quota](base::quota) for the responses that it builds.
 //!
 //! A large response is charged to its client's connection from its creation (a scan's as it grows) until its last byte is
-//! sent, which another core may do. A read that does not fit waits, and then fails with `ServerIsBusy`.
+//! sent, which another core may do. A read that does not fit waits, and then fails with `ServerIsBusy`. If it waits only
+//! for the unread responses of other clients, those that have stopped reading lose their connections.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use base::Instant;
 use base::quota::{Charge, Quota, Share};
 use bytes::Bytes;
 use executor::Class;
@@ -22,9 +25,13 @@ use slab::Slab;
 pub(crate) const COUNTED_MIN: usize = 4 << 10;
 /// How long a read waits for the quota.
 const RESPONSE_WAIT: Duration = Duration::from_secs(5);
+/// How often it looks for clients to evict meanwhile.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) const RESPONSE_BYTES_MAX: u64 = crate::config::ServiceConfig::RESPONSE_BYTES_MAX;
 
 type ClientAddress = (Option<IpAddr>, u16);
+/// Closes the connections of those clients that have stopped reading.
+type Evict = Box<dyn Fn(Arc<[SocketAddr]>)>;
 
 /// One core's quota for responses.
 pub(crate) struct ResponseQuota {
@@ -38,6 +45,9 @@ pub(crate) struct ResponseQuota {
     sent: (mpsc::UnboundedSender<usize>, RefCell<mpsc::UnboundedReceiver<usize>>),
     /// Whether a task frees those at once, because reads wait.
     has_collector: Cell<bool>,
+    evict: Evict,
+    /// The shares that had unsent responses at some recent time, and whether they were reported. Reads that wait share it.
+    owners: RefCell<(Instant, BTreeSet<*const Share>, bool)>,
 }
 
 /// The charge for a response that is being built. An empty one costs nothing.
@@ -71,11 +81,20 @@ impl Drop for TrackedResponse {
 }
 
 impl ResponseQuota {
-    pub(crate) fn new(bytes_max: u64) -> Rc<ResponseQuota> {
+    pub(crate) fn new(bytes_max: u64, evict: impl Fn(Arc<[SocketAddr]>) + 'static) -> Rc<ResponseQuota> {
         let (sender, receiver) = mpsc::unbounded();
-        let (shares, shares_max, unsent, has_collector) = Default::default();
+        let (shares, shares_max, unsent, has_collector, owners) = Default::default();
         let (quota, sent) = (Quota::new(bytes_max), (sender, receiver.into()));
-        Rc::new(ResponseQuota { quota, shares, shares_max, unsent, sent, has_collector })
+        Rc::new(ResponseQuota {
+            quota,
+            shares,
+            shares_max,
+            unsent,
+            sent,
+            has_collector,
+            evict: Box::new(evict),
+            owners,
+        })
     }
 
     /// Returns the bytes in use.
@@ -157,12 +176,30 @@ impl ResponseQuota {
             executor::spawn_local(Class::Foreground, self.clone().collect_while_reads_wait());
         }
         let before = charge.bytes();
-        let granted = executor::timeout(RESPONSE_WAIT, poll_fn(|cx| charge.poll_grow(before + more, cx))).await;
-        granted.map_err(|_| {
-            charge.set(before);
-            let reason = "too many responses are waiting for clients to read them".into();
-            RegionError::ServerIsBusy { reason, backoff_ms: 500 }
-        })
+        let give_up_at = executor::now() + RESPONSE_WAIT;
+        while executor::now() < give_up_at {
+            if executor::timeout(EVICTION_INTERVAL, poll_fn(|cx| charge.poll_grow(before + more, cx))).await.is_ok() {
+                return Ok(());
+            }
+            self.evict_for(charge.share());
+        }
+        charge.set(before);
+        let reason = "too many responses are waiting for clients to read them".into();
+        Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 })
+    }
+
+    /// Reports the clients with unread responses, unless that of the `waiting` share is among them.
+    fn evict_for(&self, waiting: &Rc<Share>) {
+        let (now, (read_at, owners, is_reported)) = (executor::now(), &mut *self.owners.borrow_mut());
+        if now.since(*read_at) >= EVICTION_INTERVAL {
+            *owners = self.unsent.borrow().iter().map(|(_, charge)| Rc::as_ptr(charge.share())).collect();
+            (*read_at, *is_reported) = (now, false);
+        }
+        if !owners.contains(&Rc::as_ptr(waiting)) && !std::mem::replace(is_reported, true) {
+            let shares = self.shares.borrow();
+            let clients = shares.iter().filter(|(_, share)| owners.contains(&Rc::as_ptr(share)));
+            (self.evict)(clients.filter_map(|((host, port), _)| Some(SocketAddr::new((*host)?, *port))).collect());
+        }
     }
 
     async fn collect_while_reads_wait(self: Rc<Self>) {
@@ -197,7 +234,7 @@ mod tests {
     const MIB: usize = 1 << 20;
 
     fn client(port: u16) -> Origin {
-        Origin { port, ..Origin::default() }
+        Origin { host: Some([127, 0, 0, 1].into()), port, ..Origin::default() }
     }
 
     fn respond(quota: &ResponseQuota, port: u16, bytes: usize) -> Bytes {
@@ -206,7 +243,7 @@ mod tests {
 
     #[test]
     fn reservations_are_needed_once_half_of_the_quota_is_used() {
-        let (quota, mut held) = (ResponseQuota::new(100_000), Reservation::default());
+        let (quota, mut held) = (ResponseQuota::new(100_000, drop), Reservation::default());
         quota.reserve(&mut held, &client(1), 50_000);
         assert!(!quota.is_needed_by_others(&held));
         quota.reserve(&mut held, &client(1), 50_001);
@@ -215,7 +252,7 @@ mod tests {
 
     #[test]
     fn only_large_responses_are_counted_until_dropped() {
-        let quota = ResponseQuota::new(MIB as u64);
+        let quota = ResponseQuota::new(MIB as u64, drop);
         let small = respond(&quota, 1, COUNTED_MIN - 1);
         assert_eq!((small.len(), quota.used()), (COUNTED_MIN - 1, 0));
         let part = respond(&quota, 1, COUNTED_MIN).slice(5..9);
@@ -227,7 +264,7 @@ mod tests {
     #[test]
     fn unread_responses_stop_only_their_own_connection_until_they_are_sent() {
         executor::run_one(executor::IoChoice::Epoll, async || {
-            let quota = ResponseQuota::new(16 * MIB as u64);
+            let quota = ResponseQuota::new(16 * MIB as u64, drop);
             let unread = respond(&quota, 1, 8 * MIB);
             assert!(!quota.has_space(&client(1), MIB) && quota.has_space(&client(2), 4 * MIB));
             let (mut reservation, origin) = (Reservation::default(), client(1));
@@ -243,8 +280,30 @@ mod tests {
     }
 
     #[test]
+    fn only_a_read_that_waits_for_other_clients_has_them_evicted() {
+        executor::run_one(executor::IoChoice::Epoll, async || {
+            let (unread, ports) = (Rc::new(RefCell::new(Vec::new())), Rc::new(RefCell::new(Vec::new())));
+            let (responses, evicted) = (unread.clone(), ports.clone());
+            let quota = ResponseQuota::new(MIB as u64, move |clients| {
+                evicted.borrow_mut().extend(clients.iter().map(SocketAddr::port));
+                responses.take();
+            });
+            let mut overdraft = Reservation::default();
+            quota.wait(&mut overdraft, &client(1), MIB as u64).await.expect("the overdraft is free");
+            unread
+                .borrow_mut()
+                .extend([quota.track(vec![2; MIB], &mut overdraft, &client(1)), respond(&quota, 2, MIB)]);
+            let wait = async |port| quota.wait(&mut Reservation::default(), &client(port), MIB as u64).await;
+            assert!(executor::timeout(2 * EVICTION_INTERVAL, wait(2)).await.is_err());
+            assert!(ports.borrow().is_empty());
+            wait(3).await.expect("the evictions have freed the quota");
+            assert_eq!(ports.take(), [1, 2]);
+        });
+    }
+
+    #[test]
     fn the_shares_of_past_connections_are_removed() {
-        let quota = ResponseQuota::new(MIB as u64);
+        let quota = ResponseQuota::new(MIB as u64, drop);
         let _unread = respond(&quota, 0, MIB);
         (1..1000).for_each(|port| drop(respond(&quota, port, COUNTED_MIN)));
         assert!(quota.shares.borrow().len() < 100 && !quota.has_space(&client(0), COUNTED_MIN));
