@@ -248,6 +248,7 @@ pub(crate) async fn observe(load: &Load, server: &Monitor, window: Duration) -> 
     let (mut last, mut operations, mut cpu) = (before.at, before.operations, server.cpu_nanos());
     let stalled = load.pace.stalled();
     load.recorder.resume();
+    load.drop_backlog();
     for next in empty {
         executor::sleep(window / SLICES).await;
         if slices.len() + 1 == SLICES as usize && slices.iter().all(|(_, latency)| latency.count() == 0) {

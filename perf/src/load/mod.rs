@@ -196,6 +196,13 @@ impl Load {
         Ok(recorder.pause())
     }
 
+    /// Lets a load that must end on time begin its window without the overdue requests of the warm-up.
+    pub(crate) fn drop_backlog(&self) {
+        if self.unsent.get().is_some() {
+            self.pace.drop_before(executor::now());
+        }
+    }
+
     /// Each unsent request of the window counts with the time that it has waited so far.
     fn give_up_before(&self, end: Instant) {
         for (due, count) in self.pace.drop_before(end).into_iter().filter(|(due, _)| *due >= self.recorder.since.get())
@@ -334,13 +341,15 @@ mod tests {
             let pace = Pace::open(100.0, None, pace::WaitMode::Spin);
             let load = Load::start(vec![Slow(Duration::from_millis(100))], pace);
             load.unsent.set(Some(0));
+            executor::sleep(Duration::from_secs(2)).await;
             load.recorder.resume();
+            load.drop_backlog();
             executor::sleep(Duration::from_secs(8)).await;
             (load.drain().await.expect("no request is stuck"), load.unsent.get())
         };
         let node = sim.add_node("generator", [10, 0, 0, 1].into());
-        let (latency, unsent) = sim.block_on(node, run, Duration::from_secs(10)).expect("it ends on time");
-        assert_matches!((latency.count(), unsent), (800..=801, Some(700..=720)));
+        let (latency, unsent) = sim.block_on(node, run, Duration::from_secs(12)).expect("it ends on time");
+        assert_matches!((latency.count(), unsent), (799..=801, Some(700..=720)));
         assert!(latency.quantile(0.99) > 7e6, "the unsent requests have waited longest");
     }
 
