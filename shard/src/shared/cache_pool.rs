@@ -95,7 +95,7 @@ fn choose(claims: &[Claim], index: usize) -> Option<u64> {
     if own.need > own.capacity && grown > own.capacity + own.capacity / 32 {
         return Some(grown);
     }
-    (target < own.capacity / 4 * 3 && claims.iter().zip(&targets).any(is_short)).then_some(target)
+    (target < own.capacity / 16 * 15 && claims.iter().zip(&targets).any(is_short)).then_some(target)
 }
 
 /// Returns what each shard should have: what it always keeps, and of the rest a share by its load, up to its need.

@@ -160,6 +160,7 @@ fn pool_write_drops_its_runs_and_defers_loads() {
     let mut f = Fixture::new(1 << 20);
     f.miss_twice(0, 2000);
     f.cache.begin_pool_write();
+    assert_eq!(f.hits(0, 2000), 2000);
     f.cache.invalidate(puts(Cf::Default, (500..1000).rev().chain([1500])).ops());
     f.miss_twice(500, 1000);
     assert_eq!((f.hits(0, 500), f.hits(500, 1000), f.hits(1500, 1510), f.hits(1510, 2000)), (500, 0, 0, 490));
