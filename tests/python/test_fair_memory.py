@@ -6,6 +6,7 @@ from contextlib import ExitStack
 import pytest
 from client.answers import is_empty
 from client.batch import Stream
+from client.calls import commit, pessimistic_lock, prewrite, put
 from client.crowds import Callers, Unread, connect, outcome
 from client.patience import wait_for
 from client.process import stopped
@@ -69,9 +70,9 @@ def test_unread_small_responses_limit_the_commands_that_start(node):
 
 
 def test_deep_streams_of_large_puts_are_slowed_down(node):
-    put, charged = node.filled(kv.RawPutRequest(key=b"k", value=bytes(MIB))), []
+    request, charged = node.filled(kv.RawPutRequest(key=b"k", value=bytes(MIB))), []
     with ExitStack() as stack:
-        streams = [stack.enter_context(Callers(node.store.address, put, 40)) for _ in range(4)]
+        streams = [stack.enter_context(Callers(node.store.address, request, 40)) for _ in range(4)]
 
         def have_all_stored():
             charged.append(node.store.metric(REQUESTS))
@@ -86,11 +87,11 @@ def test_concurrent_large_calls_on_few_connections_are_all_stored(node):
     with ExitStack() as stack, ThreadPoolExecutor(24) as pool:
         channels = [stack.enter_context(connect(node.store.address)) for _ in range(4)]
 
-        def put(number):
+        def store(number):
             call = channels[number % 4].unary_unary("/tikvpb.Tikv/RawPut", None, kv.RawPutResponse.FromString)
             return wait_for("a stored put", lambda: outcome(call(request, timeout=60)) == "ok", 120)
 
-        assert all(pool.map(put, range(24)))
+        assert all(pool.map(store, range(24)))
 
 
 def test_the_queue_of_one_key_leaves_its_connection_memory_for_others(start):
@@ -113,3 +114,48 @@ def test_bulk_writes_do_not_queue_before_small_ones(start):
                 assert is_empty(client.ask(kv.RawPutRequest(key=b"small", value=b"v")))
                 queued.append(client.store.metric("basalt_shard_inbox_bytes"))
         assert bulk.outcomes["ok"] >= 30 and max(queued[len(queued) // 2 :]) < 3 * MIB
+
+
+def test_unread_values_of_locks_stay_within_the_quota(node):
+    keys = [b"txn%03d" % number for number in range(100)]
+    assert is_empty(node.ask(prewrite(10, *(put(key, bytes(4000)) for key in keys))))
+    assert node.ask(commit(10, 11, *keys)).commit_version == 11
+    lock = node.filled(pessimistic_lock(30, 30, *keys, return_values=True))
+    with Unread(node.store.address, [lock] * 100):
+        wait_for("unread responses", lambda: node.store.metric(RESPONSES) > 2 * MIB)
+        # This one waits for the same latches, behind the others.
+        for _ in range(20):
+            assert [len(value) for value in node.ask(lock).values] == [4000] * 100
+        assert node.store.metric(RESPONSES) < 6 * MIB
+
+
+def test_responses_beyond_the_first_attempt_are_complete(node):
+    keys = [b"big%d" % number for number in range(6)]
+    for number, key in enumerate(keys):
+        assert is_empty(node.ask(prewrite(10, put(key, bytes([number]) * (MIB // 2)))))
+        assert node.ask(commit(10, 11, key)).commit_version == 11
+    values = node.ask(pessimistic_lock(30, 30, *keys, return_values=True)).values
+    assert list(values) == [bytes([number]) * (MIB // 2) for number in range(6)]
+
+    puts = [put(b"locked%03d" % number, b"v") for number in range(500)]
+    first = prewrite(40, *puts)
+    first.primary_lock = bytes(4000)
+    assert is_empty(node.ask(first))
+    assert len(node.ask(prewrite(41, *puts)).errors) == 500
+
+
+def test_a_batch_get_of_large_values_returns_them_in_order(node):
+    sizes = {b"a": 600 << 10, b"b": 10, b"c": 600 << 10, b"d": 10, b"e": 600 << 10}
+    for key, size in sizes.items():
+        assert is_empty(node.ask(kv.RawPutRequest(key=b"batch" + key, value=key * size)))
+    keys = [b"a", b"-", b"b", b"c", b"-", b"c", b"d", b"e", b"b", b"a", b"-"]
+    # The second round finds the small rows in the row cache.
+    for _ in range(2):
+        pairs = node.ask(kv.RawBatchGetRequest(keys=[b"batch" + key for key in keys])).pairs
+        assert [pair.value for pair in pairs] == [key * sizes[key] for key in keys if key in sizes]
+
+
+def test_locks_are_refused_before_they_copy_a_long_primary(node):
+    request = prewrite(50, *(put(b"many%05d" % number, b"") for number in range(20_000)))
+    request.primary_lock = bytes(4000)
+    assert node.ask(request).region_error.raft_entry_too_large.entry_size == 20_000 * 4000

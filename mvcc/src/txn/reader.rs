@@ -64,6 +64,8 @@ pub struct Reader<'v, V> {
     progress: Option<&'v Progress>,
     met_stored_lock: Cell<bool>,
     overwritten_commit_ts: Cell<TimeStamp>,
+    response_bytes: Cell<u64>,
+    response_bytes_max: u64,
 }
 
 /// What a reader has learned for its caller, apart from the results of its reads.
@@ -71,6 +73,7 @@ pub struct Reader<'v, V> {
 pub(super) struct Findings {
     met_stored_lock: bool,
     overwritten_commit_ts: TimeStamp,
+    response_bytes: u64,
 }
 
 /// The outcome of a transaction on one key, according to the write CF.
@@ -117,6 +120,8 @@ impl<'v, V: ReadView> Reader<'v, V> {
             progress: None,
             met_stored_lock,
             overwritten_commit_ts: Cell::default(),
+            response_bytes: Cell::new(0),
+            response_bytes_max: u64::MAX,
         }
     }
 
@@ -151,13 +156,35 @@ impl<'v, V: ReadView> Reader<'v, V> {
     }
 
     pub(super) fn findings(&self) -> Findings {
-        Findings { met_stored_lock: self.met_stored_lock(), overwritten_commit_ts: self.overwritten_commit_ts() }
+        Findings {
+            met_stored_lock: self.met_stored_lock(),
+            overwritten_commit_ts: self.overwritten_commit_ts(),
+            response_bytes: self.response_bytes(),
+        }
     }
 
     /// Takes over the findings of an earlier attempt.
     pub(super) fn restore(&self, findings: Findings) {
         self.met_stored_lock.update(|has_met| has_met || findings.met_stored_lock);
         self.record_overwritten_commit(findings.overwritten_commit_ts);
+        self.response_bytes.set(findings.response_bytes);
+    }
+
+    /// Makes a command only count the values and locks of its response that exceed `bytes`. If
+    /// [`response_bytes`](Self::response_bytes) ends up larger, the caller must discard the result.
+    pub fn with_response_limit(self, bytes: u64) -> Reader<'v, V> {
+        Reader { response_bytes_max: bytes, ..self }
+    }
+
+    /// Returns the size of the values and locks that a command's whole response has.
+    pub fn response_bytes(&self) -> u64 {
+        self.response_bytes.get()
+    }
+
+    /// Counts a part of the response, and returns whether to keep it.
+    pub(super) fn add_to_response(&self, bytes: usize) -> bool {
+        self.response_bytes.update(|total| total + bytes as u64);
+        self.response_bytes() <= self.response_bytes_max
     }
 
     /// Returns whether [`locks`](Self::locks) has found a stored lock.

@@ -48,8 +48,10 @@ def heavy_clients(bed: Testbed) -> dict[str, Callable[[], AbstractContextManager
         bed.ask(b"row", kv.RawPutRequest(key=b"row%03d" % number, value=os.urandom(64 << 10)))
 
     def callers(key: bytes, request: Any, count: int) -> Callers:
-        client = bed.cluster.client(key)
-        return Callers(client.store.address, client.filled(request), count, lambda: bed.cluster.client(key).filled(request))
+        def current() -> Any:
+            return bed.cluster.client(key).filled(request)
+
+        return Callers(bed.cluster.client(key).store.address, current(), count, current)
 
     def puts(key: bytes, size: int, count: int, for_cas: bool = False) -> Callers:
         return callers(key, kv.RawPutRequest(key=key, value=os.urandom(size), for_cas=for_cas), count)
@@ -84,7 +86,7 @@ def neighbours(stack: ExitStack, root: Path, seconds: int = 8) -> None:
         os.sched_setscheduler(thread, os.SCHED_IDLE, os.sched_param(0))
     for name, client in {"alone": nullcontext, **heavy_clients(bed)}.items():
         with client():
-            results = [launcher.submit(perf, bed, root, kind, *flags).result() for kind in ("batched-get", "batched-put")]
+            results = [launcher.submit(perf, bed, root, f"batched-{kind}", *flags).result() for kind in ("get", "put")]
         gets, puts = (result["latency_micros"]["p99"] / 1000 for result in results)
         print(f"{name}: p99 of gets {gets:.2f} ms, of puts {puts:.2f} ms", flush=True)
 
@@ -93,7 +95,8 @@ def neighbours(stack: ExitStack, root: Path, seconds: int = 8) -> None:
 def memory_cap(pid: int, size: int) -> Iterator[None]:
     """Puts a process into a cgroup of its own, in which the kernel kills it above `size`. Needs root."""
     is_unified = Path("/sys/fs/cgroup/cgroup.controllers").exists()
-    parent, limit = ("/sys/fs/cgroup", "memory.max") if is_unified else ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
+    parent = "/sys/fs/cgroup" if is_unified else "/sys/fs/cgroup/memory"
+    limit = "memory.max" if is_unified else "memory.limit_in_bytes"
     group = Path(parent, f"basalt-{pid}")
     group.mkdir()
     try:
@@ -121,7 +124,8 @@ def capped(stack: ExitStack, root: Path, minutes: int = 10) -> None:
             small = perf(bed, root, "mixed", "--no-load", f"--keys={KEYS}", "--seconds=20", "--rate=1000")
         stored = [client.outcomes["ok"] for client in started if isinstance(client, Callers)]
         peaks = [proc_value(store.pid, "status", "VmHWM") >> 10 for store in bed.cluster.stores]
-        print(f"peaks {peaks} of {LIMIT_MIB} MiB; heavy {stored}; small {small['operations_per_second']:.0f}/s", flush=True)
+        rate = small["operations_per_second"]
+        print(f"peaks {peaks} of {LIMIT_MIB} MiB; heavy {stored}; small {rate:.0f}/s", flush=True)
     assert all(server.process.poll() is None for server in [bed.server, *bed.others]), "a node was killed"
 
 
@@ -130,9 +134,10 @@ def retries(stack: ExitStack, root: Path, rounds: int = 3) -> None:
     bed = Testbed(stack, root, root / "node")
     rates: dict[str, list[float]] = {"capacity": [], "16,000 in flight": [], "twice the capacity": []}
     for _ in range(rounds):
-        for name, flags in zip(rates, (["--in-flight=1024"], ["--in-flight=16000"], ["--in-flight=16000"]), strict=True):
+        for name, in_flight in zip(rates, (1024, 16000, 16000), strict=True):
+            flags = "--seconds=8", f"--in-flight={in_flight}"
             rate = [f"--rate={2 * rates['capacity'][-1]:.0f}"] if name == "twice the capacity" else []
-            rates[name].append(perf(bed, root, "batched-put", "--seconds=8", *flags, *rate)["operations_per_second"])
+            rates[name].append(perf(bed, root, "batched-put", *flags, *rate)["operations_per_second"])
     for name, measured in rates.items():
         print(f"{name}: {statistics.median(measured):.0f} puts/s ({min(measured):.0f} to {max(measured):.0f})")
     print(f"{bed.metric('admission_shed_total')} rejections")

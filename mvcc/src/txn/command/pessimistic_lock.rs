@@ -272,7 +272,7 @@ impl<V: ReadView> Acquirer<'_, '_, V> {
     fn add_result(&self, granted: Granted, response: &mut kv::PessimisticLockResponse) {
         let Granted { value, conflict_ts } = granted;
         let existence = value.is_some();
-        let value = value.unwrap_or_default();
+        let value = value.filter(|value| self.reader.add_to_response(value.len())).unwrap_or_default();
         if self.allows_conflict {
             let kind = match conflict_ts.is_zero() {
                 true => kv::PessimisticLockKeyResultType::LockResultNormal,

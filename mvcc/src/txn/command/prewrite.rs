@@ -14,7 +14,7 @@ use crate::txn::error::{Conflict, FailedAssertion};
 use crate::txn::reader::{Findings, last_change_after};
 use crate::txn::{
     KeyLocks, Lock, LockKind, LocksByKey, Plan, Planned, Reader, SharedLocks, TimeStamp, TxnError, TxnRecord,
-    WriteKind, WriteRecord, key,
+    WriteKind, WriteRecord, holder_infos, key,
 };
 use crate::{Cf, Cursor, ReadError, ReadView};
 
@@ -32,6 +32,11 @@ pub fn prewrite_read_ts(request: &kv::PrewriteRequest) -> TimeStamp {
 pub fn blind_writes(request: &kv::PrewriteRequest) -> usize {
     let is_checked = request.for_update_ts == 0 && !request.skip_constraint_check;
     request.mutations.iter().filter(|mutation| is_checked && is_plain_write(mutation)).count()
+}
+
+fn info_bytes(info: &kv::LockInfo) -> usize {
+    let keys = [&info.key, &info.primary_lock].into_iter().chain(&info.secondaries);
+    size_of::<kv::LockInfo>() + keys.map(Bytes::len).sum::<usize>()
 }
 
 fn is_plain_write(mutation: &kv::Mutation) -> bool {
@@ -247,9 +252,10 @@ impl<'r, 'v, V: ReadView> Checker<'r, 'v, V> {
                         self.check_repeats_commit()?;
                         return Ok(Outcome::CommittedAt(commit_ts));
                     }
-                    match error {
-                        TxnError::KeyIsLocked(_) => locked.push(error),
-                        error => return Err(error),
+                    let TxnError::KeyIsLocked(info) = &error else { return Err(error) };
+                    let bytes = holder_infos(info).iter().map(info_bytes).sum();
+                    if self.reader.add_to_response(bytes) || locked.is_empty() {
+                        locked.push(error);
                     }
                 }
             }

@@ -13,13 +13,18 @@ use proto::kvrpcpb::{self as kv, Context};
 use super::{check_keys, check_range, check_raw_request, raw_mode};
 use crate::request::point_read::KEYS_PER_SLICE;
 use crate::request::scan::{Cursors, Scanner};
-use crate::request::{Request, region_view};
+use crate::request::{BYTES_PER_POOL_JOB, Request, region_view};
 use crate::types::response::{CommandError, Outcome, ScanResponse, check_response_size};
 use engine::{RegionView, Tier};
 use shard::{KeyKind, RegionError, RegionRead, Row, Shard};
 
 /// Keys per engine call in a batch get.
 const KEYS_PER_CALL: usize = 32;
+/// The same while the size of the values is unknown, or large.
+const KEYS_PER_CAREFUL_CALL: usize = 4;
+
+/// The pairs that were found among the first so many keys.
+type Fetched = (Vec<(Bytes, RawValue)>, usize);
 
 /// Ranges that a batch scan reads before it yields.
 const RANGES_PER_SLICE: usize = 8;
@@ -106,16 +111,18 @@ pub(super) async fn batch_get(
     request.in_slices(&keys, |keys| check_raw_request(request, &context, &message.cf, keys).map(drop)).await?;
     let (shard, read) = raw_snapshot(request, &context).await?;
     let mut pairs = Vec::with_capacity(keys.len());
-    for (index, keys) in keys.chunks(KEYS_PER_SLICE).enumerate() {
-        if index > 0 {
+    let mut done = 0;
+    while done < keys.len() {
+        if done > 0 {
             request.yield_between_slices(request.tracker.bytes).await?;
         }
-        get_raw_slice(request, &shard, &read, reader, keys, &mut pairs).await?;
+        let slice = &keys[done..keys.len().min(done + KEYS_PER_SLICE)];
+        done += get_raw_slice(request, &shard, &read, reader, slice, &mut pairs).await?;
     }
     Ok(kv::RawBatchGetResponse { pairs, ..Default::default() })
 }
 
-/// Appends the pairs of one slice of a batch get.
+/// Appends the pairs of one slice of a batch get. Returns how many keys it has read, which is fewer if values are large.
 async fn get_raw_slice(
     request: &mut Request,
     shard: &Shard,
@@ -123,7 +130,7 @@ async fn get_raw_slice(
     reader: RawReader,
     keys: &[Bytes],
     pairs: &mut Vec<kv::KvPair>,
-) -> Outcome<()> {
+) -> Outcome<usize> {
     check_keys(request, read, keys)?;
     let mut bytes = request.tracker.bytes as usize;
     let mut rows = Vec::with_capacity(keys.len());
@@ -134,14 +141,16 @@ async fn get_raw_slice(
     }
     let missing = keys.iter().zip(&rows).filter(|(_, row)| row.is_none());
     let missing: Vec<Bytes> = missing.map(|(key, _)| key.clone()).collect();
-    let fetched = match missing.len() {
-        0 => Vec::new(),
+    let (fetched, mut reads_left) = match missing.len() {
+        0 => (Vec::new(), 0),
         keys => {
             request.point_read(read, keys, pairs_bytes, move |view| get_many(view, reader, &missing, bytes)).await?
         }
     };
     let mut fetched = fetched.into_iter().peekable();
-    for (key, row) in keys.iter().zip(rows) {
+    for (index, (key, row)) in keys.iter().zip(rows).enumerate() {
+        let Some(left) = reads_left.checked_sub(usize::from(row.is_none())) else { return Ok(index) };
+        reads_left = left;
         // `fetched` is in the order of the request and omits the keys that were not found.
         let value = row.or_else(|| {
             let (_, value) = fetched.next_if(|(found, _)| found == key)?;
@@ -152,7 +161,7 @@ async fn get_raw_slice(
         record_read(request, shard, read, 1, (key.len() + value.value.len()) as u64);
         pairs.push(kv::KvPair { key: key.clone(), value: value.value, ..Default::default() });
     }
-    Ok(())
+    Ok(keys.len())
 }
 
 /// Returns a key's value from the row cache, if it fits in a response that already has `before` bytes.
@@ -331,43 +340,39 @@ pub(crate) fn cache_row(shard: &Shard, read: &RegionRead, reader: RawReader, key
     }
 }
 
-/// Reads many keys for a response that already has `bytes`. The pool reads unversioned keys in batches.
-fn get_many(
-    view: &RegionView,
-    reader: RawReader,
-    keys: &[Bytes],
-    mut bytes: usize,
-) -> Result<Vec<(Bytes, RawValue)>, ReadError> {
-    let mut out = Vec::with_capacity(keys.len());
-    if reader.mode == RawMode::V2 || view.tier() == engine::Tier::Cache {
-        for key in keys {
-            if let Some(value) = mvcc::raw::get(view, reader, key)? {
-                bytes += key.len() + value.value.len();
-                check_response_size(bytes)?;
-                out.push((key.clone(), value));
+/// Reads many keys for a response that already has `before` bytes. The pool reads unversioned keys in batches.
+/// It stops once it has collected [`BYTES_PER_POOL_JOB`], so that the quota can count that.
+fn get_many(view: &RegionView, reader: RawReader, keys: &[Bytes], before: usize) -> Result<Fetched, ReadError> {
+    let (mut out, mut bytes, mut done) = (Vec::with_capacity(keys.len()), 0, 0);
+    let mut keep = |key: &Bytes, value: RawValue| {
+        let bytes = key.len() + value.value.len();
+        out.push((key.clone(), value));
+        bytes
+    };
+    while done < keys.len() && (bytes as u64) < BYTES_PER_POOL_JOB {
+        if reader.mode == RawMode::V2 || view.tier() == engine::Tier::Cache {
+            bytes += mvcc::raw::get(view, reader, &keys[done])?.map_or(0, |value| keep(&keys[done], value));
+            done += 1;
+        } else {
+            let are_small = ((bytes * KEYS_PER_CALL) as u64) < BYTES_PER_POOL_JOB * done as u64;
+            let count = if are_small { KEYS_PER_CALL } else { KEYS_PER_CAREFUL_CALL };
+            let keys = &keys[done..keys.len().min(done + count)];
+            for (key, stored) in keys.iter().zip(view.get_many(reader.cf, keys)) {
+                let Some(stored) = stored? else { continue };
+                let value = reader.mode.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))?;
+                bytes += if value.is_alive(reader.now) { keep(key, value) } else { 0 };
             }
+            done += keys.len();
         }
-        return Ok(out);
+        check_response_size(before + bytes)?;
     }
-    for keys in keys.chunks(KEYS_PER_CALL) {
-        for (key, stored) in keys.iter().zip(view.get_many(reader.cf, keys)) {
-            let Some(stored) = stored? else { continue };
-            let value = reader.mode.decode_value(stored).map_err(|error| ReadError::Failed(error.to_string()))?;
-            if value.is_alive(reader.now) {
-                bytes += key.len() + value.value.len();
-                out.push((key.clone(), value));
-            }
-        }
-        check_response_size(bytes)?;
-    }
-    Ok(out)
+    Ok((out, done))
 }
 
 pub(super) fn value_bytes(found: &Option<RawValue>) -> usize {
     found.as_ref().map_or(0, |value| value.value.len())
 }
 
-#[allow(clippy::ptr_arg, reason = "`point_read` passes a reference to its result type")]
-fn pairs_bytes(found: &Vec<(Bytes, RawValue)>) -> usize {
+fn pairs_bytes((found, _): &Fetched) -> usize {
     found.iter().map(|(key, value)| key.len() + value.value.len()).sum()
 }

@@ -9,7 +9,7 @@ use proto::kvrpcpb::Context;
 
 use crate::request::Request;
 use crate::types::response::Outcome;
-use crate::types::response_quota::COUNTED_MIN;
+use crate::types::response_quota::{COUNTED_MIN, RESPONSE_BYTES_MAX};
 use crate::types::stage::Stage;
 use shard::{LatchGuard, LatchSet, RegionError};
 
@@ -37,6 +37,17 @@ impl Request {
         };
         self.tracker.record_wait(Stage::LatchWait, since);
         latched
+    }
+
+    /// Reserves `bytes` for the response of a command that holds latches. Others wait for those, so the command does not
+    /// wait for its own client to read.
+    pub(crate) async fn reserve_under_latches(&mut self, bytes: u64) -> Outcome<()> {
+        let more = bytes.saturating_sub(self.reservation.bytes());
+        if bytes <= RESPONSE_BYTES_MAX && !self.can_grow(more) {
+            self.service.response_quota.check_all_sent(&self.origin)?;
+            self.wait_for_quota(more).await?;
+        }
+        self.reserve_quota(bytes)
     }
 
     /// Checks that this peer serves the region of `context`, then waits until the region's status changes.

@@ -245,6 +245,24 @@ fn check_primary(user_key: &[u8]) -> Outcome<()> {
     Ok(())
 }
 
+/// Refuses locks whose copies of the `primary` alone are far too large for an entry, before they take that memory.
+fn check_locks_fit(
+    request: &Request,
+    context: &Option<Context>,
+    primary: &[u8],
+    locks: &[kv::Mutation],
+) -> Outcome<()> {
+    let is_large = (primary.len() * locks.len()) as u64 > crate::request::BYTES_PER_POOL_JOB;
+    let Some(context) = context.as_ref().filter(|_| is_large) else { return Ok(()) };
+    let is_locked = |mutation: &&kv::Mutation| mutation.op() != kv::Op::CheckNotExists;
+    let (region, entry_bytes) =
+        (RegionId(context.region_id), (primary.len() * locks.iter().filter(is_locked).count()) as u64);
+    if entry_bytes > 2 * request.shard(context)?.ctx.config.entry_max_bytes {
+        return Err(RegionError::EntryTooLarge { region, entry_bytes }.into());
+    }
+    Ok(())
+}
+
 /// Returns whether any node could accept a change's key. A rollback record on a longer key would protect nothing.
 fn is_storable(change: &Modify) -> bool {
     !matches!(change, Modify::Put { key, .. } if key.len() > shard::KeyLimit::BYTES_MAX + size_of::<TimeStamp>())

@@ -42,6 +42,7 @@ async fn lock_or_wait(
 ) -> Outcome<kv::PessimisticLockResponse> {
     super::check_is_set("start_version", message.start_version)?;
     super::check_primary(&message.primary_lock)?;
+    super::check_locks_fit(request, &message.context, &message.primary_lock, &message.mutations)?;
     let context = message.context.clone().unwrap_or_default();
     let start_ts = TimeStamp(message.start_version);
     // Without the shard, the request fails before it can wait.

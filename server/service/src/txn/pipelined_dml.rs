@@ -20,6 +20,7 @@ use shard::TxnMessage;
 pub(crate) async fn kv_flush(request: &mut Request, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
     super::check_is_set("start_ts", message.start_ts)?;
     super::check_primary(&message.primary_key)?;
+    super::check_locks_fit(request, &message.context, &message.primary_key, &message.mutations)?;
     let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
     let raises_max_ts_to = command::flush_read_ts(&message);
     let job = Job {

@@ -20,10 +20,11 @@ use super::timestamps::{check_resolver_ts, check_stored_ts};
 use super::{check_inside, check_length, check_txn, check_txn_api};
 use super::{encode_all, fault, is_storable, reader};
 use crate::raw::write::allow_on_full_disk;
-use crate::request::Request;
 use crate::request::cost::with_busy_time;
+use crate::request::{BYTES_PER_POOL_JOB, Request};
 use crate::state::waiter_manager::WaitHandle;
 use crate::types::response::{CommandError, Outcome};
+use crate::types::response_quota::COUNTED_MIN;
 use engine::RegionView;
 use shard::{InjectedBug, LatchSet, RegionError, RegionRead, RegionStatus};
 
@@ -174,7 +175,7 @@ async fn check_and_run<T: Finish>(
     }
     // A task of its own, so that a client's disconnect cannot release the latches between the read and the write.
     let mut inner = request.fork();
-    let (result, tracker) = executor::spawn_local(Class::Foreground, async move {
+    let (result, tracker, reservation) = executor::spawn_local(Class::Foreground, async move {
         let charged = inner.tracker.offloaded;
         inner.service.metrics.tikv().start_command();
         let (result, busy) = with_busy_time(std::pin::pin!(run_job(&mut inner, job, work))).await;
@@ -183,10 +184,10 @@ async fn check_and_run<T: Finish>(
         if let Some(limit) = limit {
             limit.charge_write(executor::now(), inner.tracker.offloaded - charged);
         }
-        (result, inner.tracker)
+        (result, inner.tracker, std::mem::take(&mut inner.reservation))
     })
     .await;
-    request.tracker = tracker;
+    (request.tracker, request.reservation) = (tracker, reservation);
     result
 }
 
@@ -315,9 +316,11 @@ async fn examine<T: Finish>(
         let bound = bound.and_then(|ts| shard::read::record_bound(&shard, &read, encoded, ts, job.blind_writes));
         request.in_slices(encoded, |encoded| check_inside(request, &read, encoded)).await?;
         let (work, progress) = (work.clone(), mvcc::txn::command::Progress::default());
+        let response_limit = request.reservation.bytes().max(BYTES_PER_POOL_JOB);
         let execute = move |view: &RegionView| {
             let reader = reader(view).with_pessimistic_locks(&locks).with_newest_ts(newest_ts);
             let reader = reader.with_record_bound(bound.as_ref()).with_progress(&progress);
+            let reader = reader.with_response_limit(response_limit);
             match work(&reader).map(Box::new) {
                 Err(TxnError::Read(error)) => Err(error),
                 // `overwritten_commit_ts`: the newest commit above `for_update_ts` that the command overwrites, or 0.
@@ -325,11 +328,11 @@ async fn examine<T: Finish>(
                     output.map(|output| (if is_large { output.memory_locks() } else { LocksByKey::new() }, output)),
                     reader.met_stored_lock(),
                     reader.overwritten_commit_ts(),
-                    reader.stats().entries_visited,
+                    (reader.stats().entries_visited, reader.response_bytes()),
                 )),
             }
         };
-        let (output, met_stored_lock, overwritten_commit_ts, entries_visited) =
+        let (output, met_stored_lock, overwritten_commit_ts, (entries_visited, response_bytes)) =
             request.point_read(&read, encoded.len(), |_| 0, execute).await?;
         request.tracker.entries_visited += entries_visited;
         if let Some(start_ts) = job.locking_txn {
@@ -342,6 +345,15 @@ async fn examine<T: Finish>(
             }
             (output, _) => output?,
         };
+        if response_bytes >= COUNTED_MIN as u64 {
+            let more = response_bytes.saturating_sub(request.reservation.bytes());
+            if response_bytes > response_limit || !request.can_grow(more) {
+                drop(output);
+                Box::pin(request.reserve_under_latches(response_bytes)).await?;
+                continue;
+            }
+            request.reserve_quota(response_bytes)?;
+        }
         // If the overwritten commit was an async commit or 1PC, PD may not have allocated its timestamp yet. Wait
         // until it has, or this transaction could get the same `commit_ts` and replace that commit's record.
         concurrency.wait_until_allocated(host, overwritten_commit_ts).await?;

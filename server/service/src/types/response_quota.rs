@@ -80,6 +80,11 @@ impl Drop for TrackedResponse {
     }
 }
 
+fn busy() -> RegionError {
+    let reason = "too many responses are waiting for clients to read them".into();
+    RegionError::ServerIsBusy { reason, backoff_ms: 500 }
+}
+
 impl ResponseQuota {
     pub(crate) fn new(bytes_max: u64, evict: impl Fn(Arc<[SocketAddr]>) + 'static) -> Rc<ResponseQuota> {
         let (sender, receiver) = mpsc::unbounded();
@@ -184,8 +189,14 @@ impl ResponseQuota {
             self.evict_for(charge.share());
         }
         charge.set(before);
-        let reason = "too many responses are waiting for clients to read them".into();
-        Err(RegionError::ServerIsBusy { reason, backoff_ms: 500 })
+        Err(busy())
+    }
+
+    /// Fails with `ServerIsBusy` if the client has yet to read a large response.
+    pub(crate) fn check_all_sent(&self, origin: &Origin) -> Result<(), RegionError> {
+        let share = self.share(origin);
+        let has_unsent = self.unsent.borrow().iter().any(|(_, charge)| Rc::ptr_eq(charge.share(), &share));
+        if has_unsent { Err(busy()) } else { Ok(()) }
     }
 
     /// Reports the clients with unread responses, unless that of the `waiting` share is among them.
