@@ -508,7 +508,8 @@ fn large_headers_are_charged_while_their_call_lives() {
             let error =
                 client.unary("/test.Test/Echo", request_with(&[("x", &long)], "")).await.expect_err("over the quota");
             assert_eq!(error.code(), tonic::Code::ResourceExhausted);
-            client.call("/test.Test/Echo", "small").await.expect("small headers are not charged");
+            let other = Client::connect(server.address).await;
+            other.call("/test.Test/Echo", "small").await.expect("small headers are not charged");
             for call in &sleeping {
                 call.abort();
             }

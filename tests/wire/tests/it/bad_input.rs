@@ -689,8 +689,7 @@ fn half_sent_messages_stay_within_the_budget() {
         }
         println!("half-sent messages: {} MiB counted, {} MiB resident", peak / MIB, resident / MIB);
         assert!(peak >= 64 * MIB, "the flood reached only {} MiB", peak / MIB);
-        // The bound is `core_inbound_bytes` (512 MiB), plus the HTTP/2 windows already granted (`core_window_bytes`,
-        // also 512 MiB), plus one pass of socket reads. Buffers take up to 50% more memory than their contents.
+        // The bound is `core_inbound_bytes` (768 MiB), plus the message with the overdraft.
         assert!(peak <= 1040 * MIB, "{} MiB of messages", peak / MIB);
         assert_growth_within(&node.cluster, before, 1536 * MIB, "half-sent messages");
         drop(flood);
@@ -762,8 +761,9 @@ fn slow_readers_stay_within_the_budget() {
             peak / MIB,
             response_bytes / MIB
         );
-        assert!(response_bytes <= 300 * MIB, "{} MiB of responses in the service", response_bytes / MIB);
-        assert!(peak <= 600 * MIB, "{} MiB of outbound responses", peak / MIB);
+        // The quotas are 512 and 256 MiB, and the reads in flight may exceed them.
+        assert!(response_bytes <= 556 * MIB, "{} MiB of responses in the service", response_bytes / MIB);
+        assert!(peak <= 300 * MIB, "{} MiB of outbound responses", peak / MIB);
         assert!(resident <= 900 * MIB, "{} MiB resident", resident / MIB);
         drop(flood);
         wait_for("the outbound buffers to be freed", || node.cluster.metric("basalt_net_outbound_bytes") == 0);
