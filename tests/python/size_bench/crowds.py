@@ -62,13 +62,14 @@ def heavy_clients(bed: Testbed) -> dict[str, Callable[[], AbstractContextManager
 
     scan = kv.RawScanRequest(start_key=b"row", limit=128)
     return {
-        "puts of 4 MiB": lambda: puts(b"large", 4 * MIB, 4),
-        "a deep stream of 1 MiB": lambda: puts(b"deep", MIB, 100),
-        "a hot key": lambda: puts(b"hot", 64 << 10, 600, for_cas=True),
-        "scans of 8 MiB": lambda: callers(b"row", scan, 8),
+        # The writers come last, because they leave compactions behind.
         "unread scans": lambda: unread(scan, 32),
         "unread gets": lambda: unread(kv.RawGetRequest(key=b"row000"), 4000),
         "an unread watch": lambda: watch(bed),
+        "scans of 8 MiB": lambda: callers(b"row", scan, 8),
+        "a hot key": lambda: puts(b"hot", 64 << 10, 600, for_cas=True),
+        "a deep stream of 1 MiB": lambda: puts(b"deep", MIB, 100),
+        "puts of 4 MiB": lambda: puts(b"large", 4 * MIB, 4),
     }
 
 
