@@ -5,7 +5,7 @@ import urllib.request
 import pytest
 from client.answers import committed, is_empty, pairs
 from client.batch import Stream
-from client.calls import batch_get, flashback, get, prepare_flashback, prewrite, put, scan_lock
+from client.calls import batch_get, flashback, get, prepare_flashback, pessimistic_lock, prewrite, put, scan_lock
 from client.patience import wait_for
 from client.protos import kv
 
@@ -18,11 +18,11 @@ def pool_jobs(store):
 
 
 def test_large_values_in_the_memtable_are_read_in_the_pool(client, key):
-    """The response is small enough to be encoded on the core."""
-    value = b"v" * 100_000
-    assert is_empty(client.ask(kv.RawPutRequest(key=key, value=value)))
+    """The response is small enough to be encoded on the core. A raw batch get yields before it has read that much."""
+    written = {key + b"%02d" % number: b"v" * 100_000 for number in range(15)}
+    committed(client, 10, 15, written)
     before = pool_jobs(client.store)
-    assert [pair.value for pair in client.ask(kv.RawBatchGetRequest(keys=[key] * 15)).pairs] == [value] * 15
+    assert list(client.ask(pessimistic_lock(20, 20, *written, return_values=True)).values) == list(written.values())
     assert pool_jobs(client.store) > before
 
 
