@@ -41,6 +41,14 @@ def record(kind, start_ts, value=b""):
     return kind + bytes([start_ts]) + (b"v" + bytes([len(value)]) + value if 0 < len(value) < 256 else b"")
 
 
+def modified_at(path):
+    """A node may remove the file of an earlier test at any time."""
+    try:
+        return path.stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
 class Files:
     """Encrypted backup files, and the requests that restore their keys under another prefix."""
 
@@ -59,7 +67,7 @@ class Files:
         batch = {"pairs": [{"key": key, "value": value} for key, value in sorted(entries.items())]}
         requests = [sst.RawWriteRequest(meta=self.meta("default")), sst.RawWriteRequest(batch=batch)]
         ImportStub(self.client.store.channel).RawWrite(iter(requests), timeout=CALL_SECONDS)
-        staged = max(self.data.glob("*/import/*.sst"), key=lambda path: path.stat().st_mtime_ns).parent
+        staged = max(self.data.glob("*/import/*.sst"), key=modified_at).parent
         plain = max(staged.glob("*.sst"), key=lambda path: int(path.stem)).read_bytes()
         name, iv = f"{len(self.metas)}_{cf}.sst", os.urandom(16)
         (self.directory / name).write_bytes(Cipher(algorithms.AES(SECRET), modes.CTR(iv)).encryptor().update(plain))
