@@ -5,7 +5,7 @@ import urllib.request
 import pytest
 from client.answers import committed, is_empty, pairs
 from client.batch import Stream
-from client.calls import batch_get, flashback, get, prepare_flashback, pessimistic_lock, prewrite, put, scan_lock
+from client.calls import batch_get, flashback, get, pessimistic_lock, prepare_flashback, prewrite, put, scan_lock
 from client.patience import wait_for
 from client.protos import kv
 
