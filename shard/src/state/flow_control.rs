@@ -75,12 +75,6 @@ impl FlowControl {
         })
     }
 
-    /// Returns whether bulk writes should wait for the running flush, so that small ones need not.
-    pub(crate) fn is_log_left_to_small_writes(&self, ctx: &ShardContext) -> bool {
-        self.flush_started.get().is_some()
-            && ctx.metrics.log_unflushed_bytes.get() >= ctx.config.replay_cap_bytes / 4 * 3
-    }
-
     /// Returns how close flushes and compactions are to throttling writes, in percent.
     pub(crate) fn debt_percent(&self, ctx: &ShardContext, inbox: &Inbox) -> u32 {
         let (stats, config) = (self.stats.borrow(), ctx.settings().maintenance);

@@ -1,7 +1,5 @@
 //! The way of a write into the inbox: flow control, the checks of its peer, and encoding.
 
-use std::time::Duration;
-
 use base::{Instant, RegionId};
 use executor::Class;
 use mvcc::Modify;
@@ -9,7 +7,6 @@ use proto::kvrpcpb;
 use raftstore::command;
 
 use crate::peer::{PeerState, Retry, check_store, header};
-use crate::state::latches::LatchGuard;
 use crate::state::shard::Shard;
 use crate::state::write::{
     EncodedEntry, HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, encode_entries, split_into_entries,
@@ -76,12 +73,12 @@ pub async fn start_write(
     changes: Vec<Modify>,
     options: WriteOptions,
 ) -> Result<PendingWrite, RegionError> {
+    let data_bytes = || changes.iter().map(Modify::data_bytes).sum();
+    shard.flow.throttle(&shard.ctx, RegionId(context.region_id), data_bytes, options.deadline).await?;
     if options.range_delete_ts == 0 && is_large_write(shard, &changes) {
         return Box::pin(start_large_write(shard, context, changes, options)).await;
     }
     shard.bulk_lane.note_small_write();
-    let data_bytes = || changes.iter().map(Modify::data_bytes).sum();
-    shard.flow.throttle(&shard.ctx, RegionId(context.region_id), data_bytes, options.deadline).await?;
     encode_on_core(shard, context, changes, options).await
 }
 
@@ -93,16 +90,20 @@ async fn start_large_write(
 ) -> Result<PendingWrite, RegionError> {
     let (config, bytes) = (&shard.ctx.config, entry_bytes(&changes));
     let on_core_max = config.entry_cut_bytes * 2;
-    let mut place = None;
     // A group of small writes is no bulk write.
-    if bytes / (options.grouped as usize + 1) <= config.shared_entry_bytes() {
+    let is_bulk = bytes / (options.grouped as usize + 1) > config.shared_entry_bytes();
+    let mut place = None;
+    if !is_bulk {
         shard.bulk_lane.note_small_write();
     } else if shard.bulk_lane.is_in_use() {
-        place = Some(wait_in_bulk_lane(shard, on_core_max, options.deadline).await?);
+        let (limit, error) = match options.deadline.map(|deadline| deadline.since(executor::now())) {
+            Some(left) if left < config.busy_timeout => (left, RegionError::DeadlineExceeded),
+            _ => {
+                (config.busy_timeout, RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 })
+            }
+        };
+        place = Some(executor::timeout(limit, shard.bulk_lane.enter(on_core_max)).await.map_err(|_| error)?);
     }
-    // Only the first of the lane takes a part of a throttled rate, for which small writes must wait.
-    let data_bytes = || changes.iter().map(Modify::data_bytes).sum();
-    shard.flow.throttle(&shard.ctx, RegionId(context.region_id), data_bytes, options.deadline).await?;
     let pending = if bytes > on_core_max {
         encode_in_pool(shard, context, changes, options).await?
     } else {
@@ -112,26 +113,6 @@ async fn start_large_write(
         shard.bulk_lane.leave(place, bytes);
     }
     Ok(pending)
-}
-
-async fn wait_in_bulk_lane(
-    shard: &Shard,
-    bytes_max: usize,
-    deadline: Option<Instant>,
-) -> Result<LatchGuard, RegionError> {
-    let busy_timeout = shard.ctx.config.busy_timeout;
-    let (limit, error) = match deadline.map(|deadline| deadline.since(executor::now())) {
-        Some(left) if left < busy_timeout => (left, RegionError::DeadlineExceeded),
-        _ => (busy_timeout, RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 }),
-    };
-    let wait = async {
-        let place = shard.bulk_lane.enter(bytes_max).await;
-        while shard.flow.is_log_left_to_small_writes(&shard.ctx) {
-            executor::sleep(Duration::from_millis(1)).await;
-        }
-        place
-    };
-    executor::timeout(limit, wait).await.map_err(|_| error)
 }
 
 async fn encode_on_core(
