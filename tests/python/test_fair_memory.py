@@ -155,7 +155,8 @@ def test_a_batch_get_of_large_values_returns_them_in_order(node):
         assert [pair.value for pair in pairs] == [key * sizes[key] for key in keys if key in sizes]
 
 
-def test_locks_are_refused_before_they_copy_a_long_primary(node):
+@pytest.mark.parametrize("try_one_pc", [False, True])
+def test_locks_are_refused_before_they_copy_a_long_primary(node, try_one_pc):
     request = prewrite(50, *(put(b"many%05d" % number, b"") for number in range(20_000)))
-    request.primary_lock = bytes(4000)
+    request.primary_lock, request.try_one_pc, request.max_commit_ts = bytes(4000), try_one_pc, 1
     assert node.ask(request).region_error.raft_entry_too_large.entry_size == 20_000 * 4000

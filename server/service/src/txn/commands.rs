@@ -35,9 +35,8 @@ pub(crate) async fn kv_prewrite(
     if message.primary_lock.is_empty() && !message.mutations.iter().any(|mutation| mutation.key.is_empty()) {
         return Err(CommandError::Request("primary_lock is empty; set it to one key of the transaction".into()));
     }
-    if !message.try_one_pc {
-        super::check_locks_fit(request, &message.context, &message.primary_lock, &message.mutations)?;
-    }
+    // A 1PC writes locks too, if it falls back.
+    super::check_locks_fit(request, &message.context, &message.primary_lock, &message.mutations)?;
     // Without the check, a write could land below another commit, or replace it.
     message.skip_constraint_check = false;
     inject_into_prewrite(request, &mut message);
