@@ -19,6 +19,8 @@ use super::timer::Timer;
 const MIN_SLEEP: Duration = Duration::from_micros(500);
 /// A generator that wakes up later than this counts as stalled.
 const STALL: Duration = Duration::from_millis(2);
+/// The rate that a load keeps to by sending its requests in groups. A task for each would limit the generator.
+const GROUPS_PER_SECOND: f64 = 10_000.0;
 
 /// How the generator waits for the next scheduled request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +40,13 @@ pub(crate) struct Schedule {
     origin: Instant,
     per_second: f64,
     operations_issued: u64,
+    /// The number of requests that share a send time.
+    group: u64,
 }
 
 impl Schedule {
     pub(crate) fn new(origin: Instant, per_second: f64) -> Schedule {
-        Schedule { origin, per_second, operations_issued: 0 }
+        Schedule { origin, per_second, operations_issued: 0, group: 1 }
     }
 
     /// Returns the send time of request `number`, counted from 0. Rounding errors do not accumulate.
@@ -52,8 +56,8 @@ impl Schedule {
 
     /// Takes the next send time.
     pub(crate) fn next(&mut self) -> Instant {
-        self.operations_issued += 1;
-        self.send_time(self.operations_issued - 1)
+        self.operations_issued += self.group;
+        self.send_time(self.operations_issued - self.group)
     }
 
     /// Takes the send times before `end`, in at most 1,000 groups. Returns the last time of each, and its size.
@@ -103,6 +107,15 @@ impl Pace {
             wait_mode,
             stalled: Cell::default(),
         })
+    }
+
+    /// Lets each send time stand for up to `size_max` requests, and returns their number.
+    pub(crate) fn group(&mut self, size_max: usize) -> usize {
+        let Pace::Open(open) = self else { return size_max };
+        let schedule = open.schedule.get_mut();
+        let size = ((schedule.per_second / GROUPS_PER_SECOND) as usize).clamp(1, size_max);
+        schedule.group = size as u64;
+        size
     }
 
     /// Returns the offered rate per second, or `None` in a closed loop.
@@ -218,6 +231,19 @@ mod tests {
         let send_times: Vec<u64> = (0..3_000_001).map(|_| schedule.next().0).collect();
         assert_eq!(send_times[..3], [1_000, 333_334_333, 666_667_667]);
         assert_eq!(send_times[3_000_000], 1_000_000_000_001_000, "a million seconds later, to the nanosecond");
+    }
+
+    #[test]
+    fn only_high_rates_are_sent_in_groups_and_they_keep_the_rate() {
+        executor::run_one(executor::IoChoice::Epoll, || async {
+            for (rate, size) in [(19_999.0, 1), (50_000.0, 5), (1e6, 32)] {
+                let mut pace = Pace::open(rate, None, WaitMode::Sleep);
+                assert_eq!(pace.group(32), size);
+                let Pace::Open(open) = &mut pace else { unreachable!() };
+                let [first, second] = [(); 2].map(|()| open.schedule.get_mut().next());
+                assert_eq!(second.since(first), Duration::from_secs_f64(size as f64 / rate));
+            }
+        });
     }
 
     #[test]

@@ -138,11 +138,12 @@ impl Driver {
     }
 
     /// Starts a load with at most `in_flight` operations in flight. The rate of an open loop counts operations.
-    pub(crate) fn start(&mut self, workload: Workload, in_flight: usize, pace: Pace) -> Load {
+    pub(crate) fn start(&mut self, workload: Workload, in_flight: usize, mut pace: Pace) -> Load {
         let (client, data, prng) = (&self.client, self.data, &mut self.prng);
         match workload.requests() {
             Requests::Raw(operation, mode) => {
-                let size = if pace.offered().is_some() { (in_flight, 1) } else { raw::spread(mode, in_flight) };
+                let each = pace.group(raw::spread(mode, in_flight).1);
+                let size = (in_flight.div_ceil(each), each);
                 Load::start(RawWorker::workers(client, (operation, mode), size, data, prng), pace)
             }
             Requests::Scan(mode) => {
