@@ -117,6 +117,8 @@ def capped(stack: ExitStack, root: Path, minutes: int = 10) -> None:
     for store in bed.cluster.stores:
         stack.enter_context(memory_cap(store.pid, LIMIT_MIB * MIB * 4 // 3))
     wait_for("three replicas", lambda: len(bed.cluster.place(b"").region.peers) == 3)
+    # A heavy client stays with its node, and would get only errors after a transfer.
+    bed.cluster.http("config", {"leader-schedule-limit": 0, "hot-region-schedule-limit": 0})
     perf(bed, root, "batched-get", f"--keys={KEYS}", "--seconds=1")
     clients, end = heavy_clients(bed), time.monotonic() + 60 * minutes
     while time.monotonic() < end:
