@@ -143,7 +143,7 @@ impl Driver {
         match workload.requests() {
             Requests::Raw(operation, mode) => {
                 let each = pace.group(raw::spread(mode, in_flight).1);
-                let size = (in_flight.div_ceil(each), each);
+                let size = (in_flight / each, each);
                 Load::start(RawWorker::workers(client, (operation, mode), size, data, prng), pace)
             }
             Requests::Scan(mode) => {

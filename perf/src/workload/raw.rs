@@ -38,8 +38,8 @@ impl RawOperation {
 
 /// Divides `in_flight` operations into `(workers, operations per worker)`. A batched worker fills one message.
 pub(crate) fn spread(mode: RpcMode, in_flight: usize) -> (usize, usize) {
-    let each = if mode == RpcMode::Batched { in_flight.clamp(1, BATCH) } else { 1 };
-    (in_flight.div_ceil(each), each)
+    let workers = if mode == RpcMode::Batched { in_flight.div_ceil(BATCH) } else { in_flight };
+    (workers, in_flight.checked_div(workers).unwrap_or(1))
 }
 
 pub(crate) struct RawWorker {
@@ -257,6 +257,7 @@ mod tests {
     fn batch_size_does_not_exceed_the_operations_in_flight() {
         let batched = [1, 16, 64, 256].map(|in_flight| spread(RpcMode::Batched, in_flight));
         assert_eq!(batched, [(1, 1), (1, 16), (2, 32), (8, 32)]);
+        assert_eq!(spread(RpcMode::Batched, 33), (2, 16));
         assert_eq!(spread(RpcMode::Unary, 256), (256, 1));
     }
 }
