@@ -155,6 +155,15 @@ def test_a_batch_get_of_large_values_returns_them_in_order(node):
         assert [pair.value for pair in pairs] == [key * sizes[key] for key in keys if key in sizes]
 
 
+@pytest.mark.parametrize("kind", ["prewrite", "lock"])
+def test_the_copies_of_a_long_primary_are_charged(node, kind):
+    keys = [kind.encode().ljust(4000, b"!"), *(b"%s%03d" % (kind.encode(), number) for number in range(999))]
+    request = prewrite(60, *(put(key, b"") for key in keys)) if kind == "prewrite" else pessimistic_lock(60, 60, *keys)
+    with Callers(node.store.address, node.filled(request), 4) as callers:
+        wait_for("a charge for the locks", lambda: node.store.metric(RESPONSES) >= 1000 * 4000)
+        wait_for("the locks", lambda: callers.outcomes["ok"] > 0)
+
+
 @pytest.mark.parametrize("try_one_pc", [False, True])
 def test_locks_are_refused_before_they_copy_a_long_primary(node, try_one_pc):
     request = prewrite(50, *(put(b"many%05d" % number, b"") for number in range(20_000)))

@@ -39,8 +39,8 @@ impl Request {
         latched
     }
 
-    /// Reserves `bytes` for the response of a command that holds latches. Others wait for those, so the command does not
-    /// wait for its own client to read.
+    /// Reserves `bytes` for the response or the locks of a command that holds latches. Others wait for those, so the
+    /// command does not wait for its own client to read.
     pub(crate) async fn reserve_under_latches(&mut self, bytes: u64) -> Outcome<()> {
         let more = bytes.saturating_sub(self.reservation.bytes());
         if bytes <= RESPONSE_BYTES_MAX && !self.can_grow(more) {

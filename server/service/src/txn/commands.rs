@@ -36,7 +36,7 @@ pub(crate) async fn kv_prewrite(
         return Err(CommandError::Request("primary_lock is empty; set it to one key of the transaction".into()));
     }
     // A 1PC writes locks too, if it falls back.
-    super::check_locks_fit(request, &message.context, &message.primary_lock, &message.mutations)?;
+    let lock_bytes = super::lock_bytes(request, &message.context, &message.primary_lock, &message.mutations)?;
     // Without the check, a write could land below another commit, or replace it.
     message.skip_constraint_check = false;
     inject_into_prewrite(request, &mut message);
@@ -52,6 +52,7 @@ pub(crate) async fn kv_prewrite(
         stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
         calculates_commit_ts,
         is_prewrite: true,
+        lock_bytes,
         cannot_fall_back: message.use_async_commit && message.max_commit_ts == 0,
         may_commit_txn: calculates_commit_ts,
         blind_writes: command::blind_writes(&message),

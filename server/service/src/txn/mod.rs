@@ -47,8 +47,9 @@ use mvcc::Modify;
 use mvcc::txn::{ReadOptions, Reader, TimeStamp, TxnError, key};
 use proto::kvrpcpb::{self as kv, Context};
 
-use crate::request::Request;
+use crate::request::{BYTES_PER_POOL_JOB, Request};
 use crate::types::response::{CommandError, Outcome};
+use crate::types::response_quota::{COUNTED_MIN, RESPONSE_BYTES_MAX};
 use engine::{RegionView, Tier};
 use shard::{ApiMode, InjectedBug, RegionError, RegionRead};
 
@@ -245,22 +246,19 @@ fn check_primary(user_key: &[u8]) -> Outcome<()> {
     Ok(())
 }
 
-/// Refuses locks whose copies of the `primary` alone are far too large for an entry, before they take that memory.
-fn check_locks_fit(
-    request: &Request,
-    context: &Option<Context>,
-    primary: &[u8],
-    locks: &[kv::Mutation],
-) -> Outcome<()> {
-    let is_large = (primary.len() * locks.len()) as u64 > crate::request::BYTES_PER_POOL_JOB;
-    let Some(context) = context.as_ref().filter(|_| is_large) else { return Ok(()) };
+/// Returns the memory to reserve for the copies of `primary` in `locks`, or 0 if the request's own charge covers them.
+/// Refuses copies that are far too large for an entry, before they take that memory.
+fn lock_bytes(request: &Request, context: &Option<Context>, primary: &[u8], locks: &[kv::Mutation]) -> Outcome<u64> {
+    let is_covered = primary.len() * locks.len() <= (2 * request.body_bytes).max(COUNTED_MIN);
+    let Some(context) = context.as_ref().filter(|_| !is_covered) else { return Ok(0) };
     let is_locked = |mutation: &&kv::Mutation| mutation.op() != kv::Op::CheckNotExists;
     let (region, entry_bytes) =
         (RegionId(context.region_id), (primary.len() * locks.iter().filter(is_locked).count()) as u64);
-    if entry_bytes > 2 * request.shard(context)?.ctx.config.entry_max_bytes {
+    if entry_bytes > BYTES_PER_POOL_JOB && entry_bytes > 2 * request.shard(context)?.ctx.config.entry_max_bytes {
         return Err(RegionError::EntryTooLarge { region, entry_bytes }.into());
     }
-    Ok(())
+    // The plan and its entry each have the locks.
+    Ok((2 * entry_bytes).min(RESPONSE_BYTES_MAX))
 }
 
 /// Returns whether any node could accept a change's key. A rollback record on a longer key would protect nothing.

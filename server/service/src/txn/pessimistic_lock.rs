@@ -42,7 +42,7 @@ async fn lock_or_wait(
 ) -> Outcome<kv::PessimisticLockResponse> {
     super::check_is_set("start_version", message.start_version)?;
     super::check_primary(&message.primary_lock)?;
-    super::check_locks_fit(request, &message.context, &message.primary_lock, &message.mutations)?;
+    let lock_bytes = super::lock_bytes(request, &message.context, &message.primary_lock, &message.mutations)?;
     let context = message.context.clone().unwrap_or_default();
     let start_ts = TimeStamp(message.start_version);
     // Without the shard, the request fails before it can wait.
@@ -56,6 +56,7 @@ async fn lock_or_wait(
         let job = Job {
             raises_max_ts_to: command::pessimistic_lock_read_ts(message),
             stored_ts: TimeStamp(message.start_version.max(message.for_update_ts).max(message.min_commit_ts)),
+            lock_bytes,
             wait: until.map(|until| WaitOptions { start_ts, allows_conflict, until }),
             // A pipelined lock may be lost. A prewrite can make up for a lost exclusive lock, but not for a shared
             // one.

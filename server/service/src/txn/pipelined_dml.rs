@@ -20,11 +20,12 @@ use shard::TxnMessage;
 pub(crate) async fn kv_flush(request: &mut Request, message: kv::FlushRequest) -> Outcome<kv::FlushResponse> {
     super::check_is_set("start_ts", message.start_ts)?;
     super::check_primary(&message.primary_key)?;
-    super::check_locks_fit(request, &message.context, &message.primary_key, &message.mutations)?;
+    let lock_bytes = super::lock_bytes(request, &message.context, &message.primary_key, &message.mutations)?;
     let keys = message.mutations.iter().map(|mutation| mutation.key.clone()).collect();
     let raises_max_ts_to = command::flush_read_ts(&message);
     let job = Job {
         is_prewrite: true,
+        lock_bytes,
         raises_max_ts_to,
         stored_ts: TimeStamp(message.start_ts.max(message.min_commit_ts)),
         ..Job::new(prewrite_context(request, &message.context, &message.mutations), keys)

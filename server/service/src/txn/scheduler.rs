@@ -24,7 +24,7 @@ use crate::request::cost::with_busy_time;
 use crate::request::{BYTES_PER_POOL_JOB, Request};
 use crate::state::waiter_manager::WaitHandle;
 use crate::types::response::{CommandError, Outcome};
-use crate::types::response_quota::COUNTED_MIN;
+use crate::types::response_quota::{COUNTED_MIN, Reservation};
 use engine::RegionView;
 use shard::{InjectedBug, LatchSet, RegionError, RegionRead, RegionStatus};
 
@@ -50,6 +50,8 @@ pub(super) struct Job {
     pub(super) blind_writes: usize,
     /// Whether the command stores the locks that a commit turns into versions.
     pub(super) is_prewrite: bool,
+    /// The memory of the new locks, if they are much larger than the request. It is reserved like a response.
+    pub(super) lock_bytes: u64,
     /// Whether the store calculates the commit timestamp (async commit or 1PC).
     pub(super) calculates_commit_ts: bool,
     /// Whether the client may take any successful response for a commit. Only those that limit its timestamp look closer.
@@ -175,6 +177,7 @@ async fn check_and_run<T: Finish>(
     }
     // A task of its own, so that a client's disconnect cannot release the latches between the read and the write.
     let mut inner = request.fork();
+    inner.body_bytes = request.body_bytes;
     let (result, tracker, reservation) = executor::spawn_local(Class::Foreground, async move {
         let charged = inner.tracker.offloaded;
         inner.service.metrics.tikv().start_command();
@@ -298,6 +301,9 @@ async fn examine<T: Finish>(
     let (service, context, is_large) = (request.service.clone(), &job.context, request.are_many(encoded.len()));
     let (concurrency, host, region) = (&service.concurrency, &service.host, RegionId(context.region_id));
     let must_sync = job.calculates_commit_ts && bug != Some(InjectedBug::MaxTsNotSynced);
+    if job.lock_bytes > 0 {
+        Box::pin(request.reserve_under_latches(job.lock_bytes)).await?;
+    }
     let started = executor::now();
     let read_ts = if job.enters_flashback { TimeStamp::ZERO } else { TimeStamp::MAX };
     let lease_ts = if job.raises_max_ts_to.is_zero() { TimeStamp::MAX } else { job.raises_max_ts_to };
@@ -341,18 +347,21 @@ async fn examine<T: Finish>(
         let output = match (output, job.wait) {
             (Err(_), _) if let Some(refusal) = refusal => return Err(CommandError::Request(refusal.clone())),
             (Err(TxnError::KeyIsLocked(info)), Some(wait)) => {
+                // The lock's holder may need that memory to finish.
+                request.reservation = Reservation::default();
                 return enqueue(request, info, wait, status).map(Examined::Waiting);
             }
             (output, _) => output?,
         };
         if response_bytes >= COUNTED_MIN as u64 {
-            let more = response_bytes.saturating_sub(request.reservation.bytes());
+            let bytes = response_bytes.max(job.lock_bytes);
+            let more = bytes.saturating_sub(request.reservation.bytes());
             if response_bytes > response_limit || !request.can_grow(more) {
                 drop(output);
-                Box::pin(request.reserve_under_latches(response_bytes)).await?;
+                Box::pin(request.reserve_under_latches(bytes)).await?;
                 continue;
             }
-            request.reserve_quota(response_bytes)?;
+            request.reserve_quota(bytes)?;
         }
         // If the overwritten commit was an async commit or 1PC, PD may not have allocated its timestamp yet. Wait
         // until it has, or this transaction could get the same `commit_ts` and replace that commit's record.
