@@ -7,6 +7,7 @@ use proto::kvrpcpb;
 use raftstore::command;
 
 use crate::peer::{PeerState, Retry, check_store, header};
+use crate::router::message::Origin;
 use crate::state::shard::Shard;
 use crate::state::write::{
     EncodedEntry, HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, encode_entries, split_into_entries,
@@ -35,6 +36,8 @@ pub struct WriteOptions {
     pub announces_import: bool,
     /// The further client requests that share this write.
     pub grouped: u32,
+    /// The client, whose bulk writes take turns with those of others.
+    pub origin: Origin,
 }
 
 impl Default for WriteOptions {
@@ -49,6 +52,7 @@ impl Default for WriteOptions {
             range_delete_ts: 0,
             announces_import: false,
             grouped: 0,
+            origin: Origin::default(),
         }
     }
 }
@@ -102,7 +106,8 @@ async fn start_large_write(
                 (config.busy_timeout, RegionError::ServerIsBusy { reason: "raftstore is busy".into(), backoff_ms: 100 })
             }
         };
-        place = Some(executor::timeout(limit, shard.bulk_lane.enter(on_core_max)).await.map_err(|_| error)?);
+        let turn = shard.bulk_lane.enter(options.origin, on_core_max);
+        place = Some(executor::timeout(limit, turn).await.map_err(|_| error)?);
     }
     let pending = if bytes > on_core_max {
         encode_in_pool(shard, context, changes, options).await?

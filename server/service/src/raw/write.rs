@@ -62,7 +62,7 @@ pub(crate) async fn write_with(
     let retry = if is_retried { Retry::Safe } else { unsafe_retry_policy(request, context, shard.ctx.config.tick) };
     // A leader change between the entries of one write would leave it half applied.
     let atomic = shard::fits_one_entry(&shard, &changes);
-    let options = WriteOptions { atomic, deadline: request.deadline, retry, ..options };
+    let options = WriteOptions { atomic, deadline: request.deadline, retry, origin: request.origin, ..options };
     let written = request.account.measure_write(&changes);
     let writing = shard::start_write(&shard, context, changes, options).await?;
     request.account.charge_write(written);

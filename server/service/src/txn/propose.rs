@@ -83,6 +83,7 @@ pub(super) async fn propose(request: &mut Request, proposal: Proposal<'_>) -> Ou
         atomic: is_atomic,
         deadline: request.deadline,
         retry,
+        origin: request.origin,
         ..Default::default()
     };
     let written = request.account.measure_write(&changes);
