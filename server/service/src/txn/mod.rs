@@ -249,13 +249,15 @@ fn check_primary(user_key: &[u8]) -> Outcome<()> {
 /// Returns the memory to reserve for the copies of `primary` in `locks`, or 0 if the request's own charge covers them.
 /// Refuses copies that are far too large for an entry, before they take that memory.
 fn lock_bytes(request: &Request, context: &Option<Context>, primary: &[u8], locks: &[kv::Mutation]) -> Outcome<u64> {
-    let is_covered = primary.len() * locks.len() <= (2 * request.body_bytes).max(COUNTED_MIN);
-    let Some(context) = context.as_ref().filter(|_| !is_covered) else { return Ok(0) };
+    let Some(context) = context.as_ref().filter(|_| primary.len() * locks.len() > COUNTED_MIN) else { return Ok(0) };
     let is_locked = |mutation: &&kv::Mutation| mutation.op() != kv::Op::CheckNotExists;
     let (region, entry_bytes) =
         (RegionId(context.region_id), (primary.len() * locks.iter().filter(is_locked).count()) as u64);
     if entry_bytes > BYTES_PER_POOL_JOB && entry_bytes > 2 * request.shard(context)?.ctx.config.entry_max_bytes {
         return Err(RegionError::EntryTooLarge { region, entry_bytes }.into());
+    }
+    if entry_bytes <= 2 * request.body_bytes as u64 {
+        return Ok(0);
     }
     // The plan and its entry each have the locks.
     Ok((2 * entry_bytes).min(RESPONSE_BYTES_MAX))
