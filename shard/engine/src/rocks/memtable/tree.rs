@@ -44,11 +44,15 @@ pub(super) struct Neighbours<'a, E> {
 pub(super) struct Tree<E> {
     root: Option<Box<Node<E>>>,
     nodes: usize,
+    /// Whether the last entry went where its leaf's `hint` said.
+    is_ascending: bool,
 }
 
 #[repr(C)]
 struct Node<E> {
-    len: u32,
+    len: u16,
+    /// The position of a key that directly follows the last one inserted here.
+    hint: u16,
     /// Length of the prefix that all user keys in this node's range share.
     shared: u32,
     /// Empty in a leaf; otherwise `len + 1`.
@@ -64,7 +68,7 @@ type Fences<E> = (Option<E>, Option<E>);
 
 impl<E: Entry> Tree<E> {
     pub(super) fn new() -> Tree<E> {
-        Tree { root: None, nodes: 0 }
+        Tree { root: None, nodes: 0, is_ascending: false }
     }
 
     /// Returns the approximate memory of the nodes.
@@ -83,8 +87,10 @@ impl<E: Entry> Tree<E> {
         // Full nodes are split on the way down, so that their parent always has space.
         let (mut node, mut fences) = (&mut **root, (None, None));
         loop {
-            let mut at = node.position(Gap::After(key));
+            let hint = usize::from(node.hint);
+            let mut at = if self.is_ascending && node.is_at(hint, key) { hint } else { node.position(Gap::After(key)) };
             if node.children.is_empty() {
+                (self.is_ascending, node.hint) = (at == hint, at as u16 + 1);
                 return node.insert_at(at, entry);
             }
             if node.children[at].is_full() {
@@ -94,7 +100,7 @@ impl<E: Entry> Tree<E> {
                 node.children.insert(at + 1, right);
                 at += usize::from(separator.key() < key);
             }
-            fences = node.child_fences(at, fences);
+            (fences, node.hint) = (node.child_fences(at, fences), at as u16);
             node = &mut node.children[at];
         }
     }
@@ -120,6 +126,7 @@ impl<E: Entry> Node<E> {
         *nodes += 1;
         Box::new(Node {
             len: 0,
+            hint: 0,
             shared: 0,
             children: Vec::new(),
             heads: [u64::MAX; CAPACITY],
@@ -159,6 +166,13 @@ impl<E: Entry> Node<E> {
         smaller + self.entries[smaller..smaller + equal].partition_point(precedes)
     }
 
+    /// Returns whether `key` belongs at `at`. It saves most of a search where tables meet, because all heads are equal there.
+    fn is_at(&self, at: usize, key: Key<'_>) -> bool {
+        let (head, len) = (self.head(key), self.len as usize);
+        let precedes = |at: usize| self.heads[at] < head || (self.heads[at] == head && self.entries[at].key() <= key);
+        at <= len && (at == 0 || precedes(at - 1)) && (at == len || !precedes(at))
+    }
+
     fn child_fences(&self, at: usize, (lower, upper): Fences<E>) -> Fences<E> {
         (self.entries[..at].last().copied().or(lower), self.entries().get(at).copied().or(upper))
     }
@@ -185,9 +199,9 @@ impl<E: Entry> Node<E> {
         }
         right.heads[..CAPACITY - from].copy_from_slice(&self.heads[from..]);
         right.entries[..CAPACITY - from].copy_from_slice(&self.entries[from..]);
-        (right.len, right.shared) = ((CAPACITY - from) as u32, self.shared);
+        (right.len, right.shared) = ((CAPACITY - from) as u16, self.shared);
         self.heads[at..].fill(u64::MAX);
-        self.len = at as u32;
+        self.len = at as u16;
         self.narrow((lower, Some(separator)));
         right.narrow((Some(separator), upper));
         (separator, right)
