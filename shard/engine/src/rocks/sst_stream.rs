@@ -19,6 +19,9 @@ const BLOCK_BYTES: usize = 32 << 10;
 /// RocksDB's default for a compression option that only zlib uses.
 const WINDOW_BITS: i32 = -14;
 
+/// On blocks of this size, zstd's own default of 3 takes up to twice the CPU, and gains at most 6%.
+const ZSTD_LEVEL: i32 = 1;
+
 /// The compression algorithm of a backup SST.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the variants name the algorithms")]
@@ -47,7 +50,7 @@ pub struct SstStream {
 }
 
 impl SstStream {
-    /// Starts an SST. `level` 0 selects the algorithm's default level. Snappy has no levels.
+    /// Starts an SST. `level` 0 selects a default level. Snappy has no levels.
     ///
     /// # Errors
     /// [`EngineError::Failed`] if RocksDB rejects the options.
@@ -101,6 +104,7 @@ fn backup_options(compression: BackupCompression, level: i32) -> Options {
         BackupCompression::Snappy => DBCompressionType::Snappy,
         BackupCompression::Zstd => DBCompressionType::Zstd,
     });
+    let level = if level == 0 && compression == BackupCompression::Zstd { ZSTD_LEVEL } else { level };
     if level != 0 {
         options.set_compression_options(WINDOW_BITS, level, 0, 0);
     }
