@@ -18,5 +18,5 @@ pub use capture::{Capture, last_puts};
 pub use range_delete::RangeDelete;
 pub use rewind::Rewind;
 pub use rows::{Extras, Rows, Selection};
-pub use scan::IncrementalScan;
+pub use scan::{FindNewer, IncrementalScan};
 pub use visible::{Page, Replacement, VisibleScan};

@@ -6,11 +6,15 @@ use mvcc::{Cf, Cursor as _, ReadError, ReadView};
 use proto::cdcpb::event::{LogType, Row};
 
 use crate::Capture;
-use crate::lookups::{Cursors, Lookups};
+use crate::lookups::{Cursors, Lookups, set_after};
 use crate::rows::{Rows, Selection, at_key, push_committed, raw_row};
 
-/// Stored keys, with a `None` for each entry that was read in vain.
-type Candidates = Box<dyn Iterator<Item = Result<Option<Bytes>, ReadError>> + Send>;
+/// After this many unwanted entries in a row, the scan asks where the next new version is.
+const UNWANTED_MAX: u32 = 4;
+
+/// Reads one further entry at or after a key, in search of a version above the checkpoint. Returns its stored key,
+/// `Some(None)` for another entry, and `None` at the end. It may name versions that the snapshot lacks.
+pub type FindNewer = Box<dyn FnMut(&[u8]) -> Result<Option<Option<Bytes>>, ReadError> + Send>;
 
 /// Reads all locks of a snapshot, and then its versions above a checkpoint. It must not be used after an error.
 pub struct IncrementalScan<V: ReadView> {
@@ -18,28 +22,28 @@ pub struct IncrementalScan<V: ReadView> {
     checkpoint: TimeStamp,
     /// The CF that is being read; `None` at the end.
     cf: Option<Cf>,
-    cursor: Option<V::Cursor>,
-    candidates: Option<Candidates>,
-    lookups: Cursors<V::Cursor>,
+    locks: Option<V::Cursor>,
+    /// The lowest stored key of the versions that are left.
+    next: Vec<u8>,
+    unwanted: u32,
+    find_newer: FindNewer,
+    /// They read the versions and their old values in one pass.
+    cursors: Cursors<V::Cursor>,
 }
 
 impl<V: ReadView> IncrementalScan<V> {
     /// Creates a scan, and reads nothing yet.
-    pub fn new(view: V, selection: &Selection, checkpoint: TimeStamp) -> IncrementalScan<V> {
+    pub fn new(view: V, selection: &Selection, checkpoint: TimeStamp, find_newer: FindNewer) -> IncrementalScan<V> {
         IncrementalScan {
             view,
             checkpoint,
             cf: Some(if selection.is_raw { Cf::Default } else { Cf::Lock }),
-            cursor: None,
-            candidates: None,
-            lookups: Cursors::default(),
+            locks: None,
+            next: selection.start.to_vec(),
+            unwanted: UNWANTED_MAX,
+            find_newer,
+            cursors: Cursors::default(),
         }
-    }
-
-    /// Looks up only these keys instead of reading all versions. They must be the versions above the checkpoint, and
-    /// may include some that the snapshot lacks.
-    pub fn with_candidates(self, candidates: Candidates) -> IncrementalScan<V> {
-        IncrementalScan { candidates: Some(candidates), ..self }
     }
 
     /// Returns whether the capture knows all locks, so that it can follow later writes.
@@ -56,54 +60,61 @@ impl<V: ReadView> IncrementalScan<V> {
     pub fn step(&mut self, capture: &mut Capture, bytes: usize) -> Result<Rows, ReadError> {
         let mut out = Rows::default();
         while let Some(cf) = self.cf.filter(|_| out.bytes < bytes) {
-            match self.next_entry(cf, &capture.selection, &mut out)? {
-                Some(Some((key, stored))) => {
-                    let view = Lookups::new(&self.view, &mut self.lookups);
-                    let converted = match cf {
-                        Cf::Lock => capture.on_lock(&view, &key, &stored, &mut out),
-                        _ => on_version(&view, &capture.selection, &key, stored, &mut out),
-                    };
-                    converted.map_err(|error| at_key(error, cf, &key))?;
+            if cf == Cf::Lock {
+                if !self.read_lock(capture, &mut out)? {
+                    (self.cf, self.locks) = (Some(Cf::Write), None);
                 }
-                Some(None) => {}
-                None if cf == Cf::Lock => (self.cf, self.cursor) = (Some(Cf::Write), None),
-                None => {
-                    (self.cf, self.cursor, self.candidates, self.lookups) = Default::default();
-                    if !capture.selection.is_log || capture.selection.extras.commits_only {
-                        out.push(Row { r#type: LogType::Initialized.into(), ..Row::default() });
-                    }
+            } else if !self.read_version(cf, &capture.selection, &mut out)? {
+                // Iterators must not be freed on a core.
+                (self.cf, self.cursors) = (None, Cursors::default());
+                self.find_newer = Box::new(|_| Ok(None));
+                if !capture.selection.is_log || capture.selection.extras.commits_only {
+                    out.push(Row { r#type: LogType::Initialized.into(), ..Row::default() });
                 }
             }
         }
         Ok(out)
     }
 
-    /// Returns `None` at the end of `cf`, and `Some(None)` for an entry that is not wanted.
-    fn next_entry(
-        &mut self,
-        cf: Cf,
-        selection: &Selection,
-        out: &mut Rows,
-    ) -> Result<Option<Option<(Bytes, Bytes)>>, ReadError> {
-        if let Some(candidates) = self.candidates.as_mut().filter(|_| cf != Cf::Lock) {
-            out.count(0);
-            return match candidates.next().transpose()? {
-                Some(Some(key)) if selection.has_key(&key) => {
-                    Ok(Some(Lookups::new(&self.view, &mut self.lookups).get(cf, &key)?.map(|stored| (key, stored))))
-                }
-                other => Ok(other.map(|_| None)),
-            };
-        }
-        let cursor = match &mut self.cursor {
+    /// Returns `false` at the end.
+    fn read_lock(&mut self, capture: &mut Capture, out: &mut Rows) -> Result<bool, ReadError> {
+        let cursor = match &mut self.locks {
             Some(cursor) => cursor,
-            unopened => unopened.insert(self.view.cursor(cf, &selection.start, &selection.end)?),
+            unopened => {
+                unopened.insert(self.view.cursor(Cf::Lock, &capture.selection.start, &capture.selection.end)?)
+            }
         };
-        cursor.next_with(|stored_key, stored| {
-            out.count(stored_key.len() + stored.len());
-            let is_old = cf != Cf::Lock && key::split(stored_key).is_ok_and(|(_, ts)| ts <= self.checkpoint);
-            (!is_old && selection.has_key(stored_key))
-                .then(|| (Bytes::copy_from_slice(stored_key), Bytes::copy_from_slice(stored)))
-        })
+        let Some((key, stored)) = cursor.next_entry()? else { return Ok(false) };
+        out.count(key.len() + stored.len());
+        let view = Lookups { view: &self.view, cursors: &self.cursors };
+        capture.on_lock(&view, &key, &stored, out).map_err(|error| at_key(error, Cf::Lock, &key))?;
+        Ok(true)
+    }
+
+    /// Reads at most one version. Returns `false` at the end.
+    fn read_version(&mut self, cf: Cf, selection: &Selection, out: &mut Rows) -> Result<bool, ReadError> {
+        out.count(0);
+        if self.unwanted >= UNWANTED_MAX {
+            match (self.find_newer)(&self.next)? {
+                Some(Some(key)) => key[..].clone_into(&mut self.next),
+                other => return Ok(other.is_some()),
+            }
+        }
+        let view = Lookups { view: &self.view, cursors: &self.cursors };
+        let is_inside = |key: &[u8]| base::keys::contains(b"", &selection.end, key);
+        let Some((key, stored)) = view.first_from(cf, &self.next, is_inside)? else { return Ok(false) };
+        set_after(&mut self.next, &key);
+        let (rows, bytes) = (out.rows.len(), key.len() + stored.len());
+        if selection.has_key(&key) && key::split(&key).is_ok_and(|(_, ts)| ts > self.checkpoint) {
+            self.unwanted = 0;
+            on_version(&view, selection, &key, stored, out).map_err(|error| at_key(error, cf, &key))?;
+        } else {
+            self.unwanted = self.unwanted.saturating_add(1);
+        }
+        if out.rows.len() == rows {
+            out.bytes += bytes;
+        }
+        Ok(true)
     }
 }
 

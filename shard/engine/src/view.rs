@@ -8,7 +8,7 @@ use mvcc::runs::RunView;
 use mvcc::txn::{TimeStamp, key};
 use mvcc::{Cf, Cursor, ReadError, ReadView};
 
-use super::{EngineIter, EngineSnapshot, Tier};
+use super::{EngineIter, EngineSnapshot, NewerKeys, Tier};
 
 /// Keys up to this length are prefixed on the stack.
 const STACK_KEY: usize = 256;
@@ -87,29 +87,8 @@ impl RegionView {
     ///
     /// The caller must look each key up: it may be newer than the snapshot, or have a tombstone in a skipped SST. A key
     /// that was removed after the snapshot may be left out.
-    pub fn keys_after(
-        &self,
-        cf: Cf,
-        lower: &[u8],
-        upper: &[u8],
-        ts: u64,
-    ) -> impl Iterator<Item = Result<Option<Bytes>, ReadError>> + Send + use<> {
-        let (snapshot, range, mut rocks, mut sim) =
-            (self.snapshot.clone(), super::data_range(lower, upper), None, None::<EngineIter>);
-        std::iter::from_fn(move || {
-            let next = match (&snapshot, &mut sim) {
-                (EngineSnapshot::Rocks(snapshot), _) => {
-                    rocks.get_or_insert_with(|| snapshot.recent(cf, range.clone(), ts)).next_key()
-                }
-                (_, Some(iter)) => iter.next().map(|entry| entry.map(|(key, _)| key)),
-                (_, unopened) => unopened
-                    .insert(snapshot.iter(cf, &range.0, &range.1, Tier::Disk, false))
-                    .first()
-                    .map(|entry| entry.map(|(key, _)| key)),
-            };
-            let is_new = |key: &&[u8]| mvcc::txn::key::split(key).is_ok_and(|(_, version)| version.0 > ts);
-            Some(next.transpose()?.map(|key| keys::origin_key(key).filter(is_new).map(Bytes::copy_from_slice)))
-        })
+    pub fn keys_after(&self, cf: Cf, lower: &[u8], upper: &[u8], ts: u64) -> NewerKeys {
+        NewerKeys::new(self.snapshot.clone(), cf, super::data_range(lower, upper), ts)
     }
 
     /// Returns the values of `keys`, in order, with one result per key.

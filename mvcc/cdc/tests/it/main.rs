@@ -2,4 +2,5 @@
 
 mod history;
 mod rewind;
+mod scan;
 mod visible;

@@ -349,10 +349,10 @@ impl Output {
 
 fn begin_scan(feed: &Feed, view: RegionView, checkpoint: TimeStamp) -> IncrementalScan<RegionView> {
     let Selection { start, end, is_raw, is_log, .. } = &feed.selection;
-    let limit = if *is_log && feed.has_bug(InjectedBug::LogIgnoresFailedScan) { 3 } else { usize::MAX };
-    let candidates =
-        view.keys_after(if *is_raw { Cf::Default } else { Cf::Write }, start, end, checkpoint.0).take(limit);
-    IncrementalScan::new(view, &feed.selection, checkpoint).with_candidates(Box::new(candidates))
+    let gives_up = *is_log && feed.has_bug(InjectedBug::LogIgnoresFailedScan);
+    let mut newer = view.keys_after(if *is_raw { Cf::Default } else { Cf::Write }, start, end, checkpoint.0);
+    let find_newer = move |key: &[u8]| if gives_up { Ok(None) } else { newer.next_from(key) };
+    IncrementalScan::new(view, &feed.selection, checkpoint, Box::new(find_newer))
 }
 
 async fn wait_for_room(subscriber: &dyn Consumer, check: impl Fn() -> Result<(), FeedError>) -> Result<(), FeedError> {

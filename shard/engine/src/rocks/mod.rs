@@ -60,6 +60,7 @@ use open::Opener;
 pub use options::{BlockCache, Compression, RocksOptions};
 use owned::Handle;
 pub use owned::{RocksIter, RocksSnapshot};
+pub(crate) use recent::RecentIter;
 pub use reservation::CacheReservation;
 pub use sst_handle::{limit_open_ssts, spare_descriptors};
 pub use sst_reader::SstReader;

@@ -263,8 +263,8 @@ impl RocksSnapshot {
         Some(iter)
     }
 
-    pub(crate) fn recent(&self, cf: Cf, range: (Vec<u8>, Vec<u8>), ts: u64) -> RecentIter {
-        RecentIter::new(self.inner.handle.clone(), cf, range, ts)
+    pub(crate) fn recent(&self, cf: Cf, end: &[u8], ts: u64) -> RecentIter {
+        RecentIter::new(self.inner.handle.clone(), cf, end, ts)
     }
 
     pub(crate) fn set_reuses_iterator(&self, reuses: bool) {

@@ -27,8 +27,6 @@ unsafe extern "C" {
 /// An iterator over the present keys of the memtables, and of the SSTs that have a version above a timestamp.
 pub(crate) struct RecentIter {
     iter: *mut rocksdb_iterator_t,
-    /// The first key, until the first step.
-    start: Option<Vec<u8>>,
     handle: Arc<Handle>,
 }
 
@@ -36,22 +34,23 @@ pub(crate) struct RecentIter {
 unsafe impl Send for RecentIter {}
 
 impl RecentIter {
-    pub(super) fn new(handle: Arc<Handle>, cf: Cf, (start, end): (Vec<u8>, Vec<u8>), ts: u64) -> RecentIter {
+    pub(super) fn new(handle: Arc<Handle>, cf: Cf, end: &[u8], ts: u64) -> RecentIter {
         // SAFETY: the handle keeps the database open, and the call copies `end`.
         let iter = unsafe {
             basalt_recent_create(handle.db().as_raw_ptr(), handle.cf_handle(cf).inner(), end.as_ptr(), end.len(), ts)
         };
-        RecentIter { iter, start: Some(start), handle }
+        RecentIter { iter, handle }
     }
 
-    pub(crate) fn next_key(&mut self) -> Result<Option<&[u8]>, ReadError> {
+    /// Seeks to `target`, or steps if there is none. Returns the key.
+    pub(crate) fn advance(&mut self, target: Option<&[u8]>) -> Result<Option<&[u8]>, ReadError> {
         count(|calls| &calls.steps_total, 1);
         executor::share_cpu_in_background();
         let (mut len, mut error) = (0, std::ptr::null_mut());
         // SAFETY: the iterator steps and lends its key only while it is valid. The key lasts until the next step.
         unsafe {
-            match self.start.take() {
-                Some(start) => sys::rocksdb_iter_seek(self.iter, start.as_ptr().cast(), start.len()),
+            match target {
+                Some(key) => sys::rocksdb_iter_seek(self.iter, key.as_ptr().cast(), key.len()),
                 None if sys::rocksdb_iter_valid(self.iter) != 0 => sys::rocksdb_iter_next(self.iter),
                 None => {}
             }

@@ -59,3 +59,17 @@ fn recent_keys_skip_only_the_ssts_that_are_known_to_be_old() {
     let rows = view.keys_after(Cf::Write, b"", &[4], 5).map(|key| key.expect("readable").map(|key| key[0]));
     assert_eq!(Vec::from_iter(rows), [Some(2), None, Some(3), None]);
 }
+
+#[test]
+fn recent_keys_skip_to_a_near_or_a_distant_key() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (db, cache, sst) = (dir.path().join("db"), BlockCache::new(1 << 20), [dir.path().join("rows")]);
+    let engine = Engine::Rocks(RocksEngine::open(&db, &cache, &RocksOptions::default()).expect("opens"));
+    engine.build_sst(Cf::Write, &sst[0], (1..100).map(|row| record(row, 9, WriteKind::Put))).expect("built");
+    engine.ingest(Cf::Write, &sst).expect("ingested");
+    let view = RegionView::new(engine.snapshot(), Tier::Disk, "".into(), "".into());
+    let mut keys = view.keys_after(Cf::Write, &[3], &[90], 5);
+    let rows =
+        [1, 1, 7, 60, 61, 95, 95].map(|row| keys.next_from(&[row]).expect("readable").flatten().map(|key| key[0]));
+    assert_eq!(rows, [Some(3), Some(4), Some(7), Some(60), Some(61), None, None]);
+}
