@@ -94,7 +94,8 @@ impl<V: ReadView> IncrementalScan<V> {
     /// Reads at most one version. Returns `false` at the end.
     fn read_version(&mut self, cf: Cf, selection: &Selection, out: &mut Rows) -> Result<bool, ReadError> {
         out.count(0);
-        if self.unwanted >= UNWANTED_MAX {
+        let searches = self.unwanted >= UNWANTED_MAX;
+        if searches {
             match (self.find_newer)(&self.next)? {
                 Some(Some(key)) => key[..].clone_into(&mut self.next),
                 other => return Ok(other.is_some()),
@@ -103,9 +104,15 @@ impl<V: ReadView> IncrementalScan<V> {
         let view = Lookups { view: &self.view, cursors: &self.cursors };
         let is_inside = |key: &[u8]| base::keys::contains(b"", &selection.end, key);
         let Some((key, stored)) = view.first_from(cf, &self.next, is_inside)? else { return Ok(false) };
+        let is_new = selection.has_key(&key) && key::split(&key).is_ok_and(|(_, ts)| ts > self.checkpoint);
+        // The end of a raw key may look like a new timestamp. It stops the feed only if the search names it.
+        if is_new && !(mvcc::kinds::has_txn_form(cf, &key) || (searches && key == self.next)) {
+            self.unwanted = UNWANTED_MAX;
+            return Ok(true);
+        }
         set_after(&mut self.next, &key);
         let (rows, bytes) = (out.rows.len(), key.len() + stored.len());
-        if selection.has_key(&key) && key::split(&key).is_ok_and(|(_, ts)| ts > self.checkpoint) {
+        if is_new {
             self.unwanted = 0;
             on_version(&view, selection, &key, stored, out).map_err(|error| at_key(error, cf, &key))?;
         } else {

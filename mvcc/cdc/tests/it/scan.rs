@@ -7,7 +7,7 @@ use base::Prng;
 use bytes::Bytes;
 use cdc::{Capture, IncrementalScan, Selection};
 use mvcc::txn::{TimeStamp, WriteKind, key};
-use mvcc::{Cf, Cursor, ReadError, ReadView};
+use mvcc::{Cf, Cursor, Modify, ReadError, ReadView};
 use proto::cdcpb::event::LogType;
 use test_plans::Store;
 
@@ -118,4 +118,20 @@ fn the_snapshot_is_read_only_around_sparse_changes() {
     let (changes, [_, steps]) = scan(&history, Selection::default(), 10, &[]);
     assert!(changes.len() == 10 && steps < 200, "{steps} steps");
     assert_eq!(scan(&history, Selection::default(), 20, &[]).1[0], 0);
+}
+
+#[test]
+fn a_raw_key_among_versions_is_an_error_only_if_the_search_names_it() {
+    let history = History { versions: puts(|_| &[10]).versions[..3].to_vec(), is_raw: false };
+    let raw_key = Bytes::from_static(b"\0\0\0\x01 is a raw key");
+    for is_named in [false, true] {
+        let mut store = history.store();
+        store.apply(Modify::Put { cf: Cf::Write, key: raw_key.clone(), value: "junk".into() });
+        let keys = Vec::from_iter(store.keys(Cf::Write).filter(|key| is_named || **key != raw_key).cloned());
+        let mut keys = keys.into_iter();
+        let find_newer = Box::new(move |lower: &[u8]| Ok(keys.find(|key| **key >= *lower).map(Some)));
+        let mut scan = IncrementalScan::new(store, &Selection::default(), TimeStamp(5), find_newer);
+        let rows = scan.step(&mut Capture::default(), usize::MAX).map(|out| out.rows.len());
+        assert_eq!(rows.ok(), (!is_named).then_some(4));
+    }
 }
