@@ -64,7 +64,7 @@ pub use router::control::{
 };
 pub use router::core::{CoreHost, NodeShared, Overloaded, core_of, push_raft};
 pub use router::message::{
-    CoreMessage, Origin, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route, reply,
+    CoreMessage, RemoteRequest, RemoteResponse, Reply, ReplyReceiver, RequestTimes, Route, reply,
 };
 pub use router::raft_client::{CLUSTER_ID_KEY, Lookup, RaftClient, TO_STORE_ID_KEY};
 pub use router::region_map::{Claim, MigrationTicket, Placement, RegionMap, SnapshotRefusal};
@@ -100,6 +100,7 @@ pub use types::key_limit::KeyLimit;
 pub use types::load::{CoreLoad, Load, LoadSplitConfig, PeerLoad};
 pub use types::metrics::ShardMetrics;
 pub use types::operator::{Operator, SplitOperator};
+pub use types::origin::Origin;
 pub use types::outgoing::{Outgoing, RaftMessages, decode_frame};
 pub use types::range_cache_config::RangeCacheConfig;
 pub use types::range_deletes::range_deletes_after;

@@ -9,8 +9,8 @@ use std::rc::Rc;
 
 use executor::Notify;
 
-use crate::router::message::Origin;
 use crate::state::latches::{LatchGuard, LatchSet, Latches};
+use crate::types::Origin;
 
 /// Bulk writes use the lane for this many turns after a small write.
 const SHARED_TURNS: u32 = 16;

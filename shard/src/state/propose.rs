@@ -7,12 +7,11 @@ use proto::kvrpcpb;
 use raftstore::command;
 
 use crate::peer::{PeerState, Retry, check_store, header};
-use crate::router::message::Origin;
 use crate::state::shard::Shard;
 use crate::state::write::{
     EncodedEntry, HEADER_BYTES_MAX, OP_OVERHEAD_BYTES, PendingWrite, WriteReceiver, encode_entries, split_into_entries,
 };
-use crate::types::RegionError;
+use crate::types::{Origin, RegionError};
 
 /// How to propose a write.
 #[derive(Clone, Copy, Debug)]
