@@ -204,7 +204,7 @@ impl<'a> ApplyPass<'a> {
                 return;
             }
             if committed_merge(&peer.meta, &entry).is_some() {
-                peer.merging.is_stranded = false;
+                (peer.merging.is_stranded, peer.merging.has_silent_leader) = (false, false);
                 peer.merging.parked.push(Committed { entry, proposal });
                 peer.merging.parked.extend(entries);
                 self.merges.add(region);

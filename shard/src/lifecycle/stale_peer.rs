@@ -36,6 +36,9 @@ pub(crate) fn check_leader_missing(shard: &Shard, peer: &mut PeerState) {
     let is_missing = now.since(peer.role.leader_seen_at) > shard.ctx.config.leader_missing_timeout;
     if is_missing && !shard.ctx.config.is_injected(InjectedBug::RemovedPeerNotDestroyed) {
         peer.role.leader_seen_at = now;
+        if peer.merging.is_stranded {
+            peer.merging.has_silent_leader = true;
+        }
         shard.ctx.emit(ShardEvent::LeaderMissing(peer.view()));
         if peer.is_broken() || peer.meta.peer.role() == metapb::PeerRole::Learner {
             // PD does not know a region that was merged away.

@@ -206,6 +206,8 @@ pub(crate) struct MergeProgress {
     pub(crate) parked: Vec<Committed>,
     /// This target's source was destroyed on this node. Only a snapshot can advance it, and its group may be gone.
     pub(crate) is_stranded: bool,
+    /// This stranded target has long had no message from a leader.
+    pub(crate) has_silent_leader: bool,
     /// The earliest time for the next snapshot request.
     pub(crate) next_snapshot_request: Instant,
     /// The flush that precedes the merge record is pending.
@@ -232,6 +234,7 @@ impl MergeProgress {
             fence_requests: _,
             parked,
             is_stranded,
+            has_silent_leader: _,
             next_snapshot_request,
             committing,
         } = self;
@@ -361,9 +364,10 @@ impl PeerState {
     /// Returns whether the peer can only be replaced: its log is corrupt, it has diverged, it has lost the files of an
     /// import, or it is a merge target with neither a source nor a leader that could send it a snapshot.
     pub(crate) fn is_broken(&self) -> bool {
-        // A learner never campaigns, so it does not forget a leader that is gone.
+        // Only a campaign forgets a leader that is gone. A learner starts none, nor a voter with a parked conf change.
+        let is_learner = self.meta.peer.role() == metapb::PeerRole::Learner;
         let may_lack_leader =
-            self.role.leader.is_none() || self.is_leader() || self.meta.peer.role() == metapb::PeerRole::Learner;
+            self.role.leader.is_none() || self.is_leader() || is_learner || self.merging.has_silent_leader;
         let is_stranded = self.merging.is_stranded && !self.merging.parked.is_empty() && may_lack_leader;
         matches!(self.phase, Phase::Corrupt | Phase::Diverged) || is_stranded || self.imports.is_stranded()
     }
@@ -425,6 +429,8 @@ mod tests {
             assert!(!peer.view().is_broken, "the source may still come");
             peer.merging.is_stranded = true;
             assert_eq!(peer.view().is_broken, is_broken, "{role:?} of {leader:?}");
+            peer.merging.has_silent_leader = true;
+            assert!(peer.view().is_broken, "{role:?} of the silent {leader:?}");
         }
     }
 
